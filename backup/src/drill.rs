@@ -155,9 +155,10 @@ impl Links {
     /// Checks one name of a file, which is `inode` in the cluster and `copy` here.
     fn handle(&mut self, inode: InodeId, copy: u64, path: &[u8]) -> Link {
         if let Some((first, name)) = self.copies.get(&inode) {
-            return match *first == copy {
-                true => Link::Known,
-                false => Link::Wrong(format!("is no longer a hard link to {}", escaped(name))),
+            return if *first == copy {
+                Link::Known
+            } else {
+                Link::Wrong(format!("is no longer a hard link to {}", escaped(name)))
             };
         }
         self.copies.insert(inode, (copy, path.to_vec()));

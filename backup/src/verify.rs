@@ -78,9 +78,10 @@ fn verify_boxed<'a>(
     progress: &'a Arc<Progress>,
 ) -> BoxFuture<'a, Result<VerifyReport>> {
     Box::pin(async move {
-        let findings = match deep {
-            true => check_all_packs(repository, progress).await?,
-            false => Findings::default(),
+        let findings = if deep {
+            check_all_packs(repository, progress).await?
+        } else {
+            Findings::default()
         };
         let report = loop {
             let before = pack_names(repository).await?;
@@ -166,11 +167,13 @@ async fn check_structure(
     let blobs = Blobs::new(repository.clone(), index.clone());
     // The blobs that backups need and no pack has.
     let mut absent = SpillMap::<0>::default();
-    let mut note =
-        |id: BlobId, _: Kind| match inventory.missing.is_empty() || index.locate(&id)?.is_some() {
-            true => Ok(()),
-            false => absent.insert(id.0, []),
-        };
+    let mut note = |id: BlobId, _: Kind| {
+        if inventory.missing.is_empty() || index.locate(&id)?.is_some() {
+            Ok(())
+        } else {
+            absent.insert(id.0, [])
+        }
+    };
     let mut marker = Marker::default();
     for listed in backups {
         let lost = match listed.manifest {

@@ -165,10 +165,7 @@ impl Observer {
                 self.publish(&overview);
                 rounds.overview = Some(overview);
             }
-            let pause = match self.is_watched() {
-                true => REPORT_EVERY,
-                false => UNWATCHED_INTERVAL,
-            };
+            let pause = if self.is_watched() { REPORT_EVERY } else { UNWATCHED_INTERVAL };
             tokio::time::timeout(pause, self.visitor.notified())
                 .await
                 .ok();

@@ -67,14 +67,15 @@ impl Source for Dataserver {
     fn readiness(&self) -> Result<(), String> {
         let node = &self.0;
         node.membership.check_lease().map_err(|error| error.text)?;
-        match node
+        if node
             .disks
             .list()
             .iter()
             .any(|disk| !disk.is_failed() && disk.check_responsive().is_ok())
         {
-            true => Ok(()),
-            false => Err("this dataserver has no working disk".to_owned()),
+            Ok(())
+        } else {
+            Err("this dataserver has no working disk".to_owned())
         }
     }
 }

@@ -277,10 +277,10 @@ async fn found(raft: &Raft, server: ServerId, address: &str, seed: &ClusterSeed)
         );
         return Ok(());
     }
-    let members = seed.metaservers.iter().map(|(id, at)| match *id == server {
-        true => (*id, address.to_owned()),
-        false => (*id, at.clone()),
-    });
+    let members = seed
+        .metaservers
+        .iter()
+        .map(|(id, at)| if *id == server { (*id, address.to_owned()) } else { (*id, at.clone()) });
     raft.init(&members.collect::<Vec<_>>()).await
 }
 

@@ -321,10 +321,7 @@ impl Filesystem for InMemory {
         if is_there && flags.contains(RenameFlags::RENAME_NOREPLACE) {
             return reply.error(Errno::EEXIST);
         }
-        let replaced = match is_there {
-            true => nodes.remove(to, to_name),
-            false => Ok(()),
-        };
+        let replaced = if is_there { nodes.remove(to, to_name) } else { Ok(()) };
         let renamed = replaced.and_then(|()| {
             let inode = nodes.unname(from, from_name)?;
             nodes.get(INodeNo(inode))?.parent = to.0;

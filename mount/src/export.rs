@@ -81,9 +81,10 @@ impl MountState {
             return Err(Errno::ESTALE.into());
         }
         let attr = self.getattr(number).await?;
-        match parent && inode != root {
-            true => self.getattr(self.inodes.number(attr.parent)).await,
-            false => Ok(attr),
+        if parent && inode != root {
+            self.getattr(self.inodes.number(attr.parent)).await
+        } else {
+            Ok(attr)
         }
     }
 }

@@ -120,10 +120,7 @@ impl Connection {
         let client = self.client.get()?;
         let attr = run(py, async move {
             let client = client.for_path(&path).await?;
-            match follow {
-                true => client.stat(&path).await,
-                false => client.lstat(&path).await,
-            }
+            if follow { client.stat(&path).await } else { client.lstat(&path).await }
         })?;
         info(py, &attr)
     }
@@ -153,9 +150,10 @@ impl Connection {
         let client = self.client.get()?;
         let mode = NewMode { bits: 0o777, umask };
         run(py, async move {
-            match parents {
-                true => Box::pin(client.mkdir_all(&path, mode)).await.map(drop),
-                false => Box::pin(client.mkdir(&path, mode)).await.map(drop),
+            if parents {
+                Box::pin(client.mkdir_all(&path, mode)).await.map(drop)
+            } else {
+                Box::pin(client.mkdir(&path, mode)).await.map(drop)
             }
         })
     }

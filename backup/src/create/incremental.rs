@@ -98,9 +98,10 @@ impl Planner {
         if !self.orphans.is_empty() {
             return Some(PlanQuery::Parents(std::mem::take(&mut self.orphans)));
         }
-        match self.unread.is_empty() {
-            true => None,
-            false => Some(PlanQuery::Entries(std::mem::take(&mut self.unread))),
+        if self.unread.is_empty() {
+            None
+        } else {
+            Some(PlanQuery::Entries(std::mem::take(&mut self.unread)))
         }
     }
 
@@ -202,9 +203,10 @@ mod tests {
             let mut shown = Vec::new();
             for (name, inode) in &self.folders[&folder] {
                 let state = self.states.get(inode).copied().unwrap_or(0);
-                let below = match self.folders.contains_key(inode) {
-                    true => format!("{:?}", self.shown(*inode)).into_bytes(),
-                    false => Vec::new(),
+                let below = if self.folders.contains_key(inode) {
+                    format!("{:?}", self.shown(*inode)).into_bytes()
+                } else {
+                    Vec::new()
                 };
                 shown.push((*name, *inode, state, below));
             }

@@ -300,9 +300,10 @@ impl Jobs {
             self.count_reused(&old.node);
             return Ok(Some(old.node));
         }
-        let _turn = match attr.size > LONG_FILE_LEN {
-            true => Some(self.long_files.acquire().await),
-            false => None,
+        let _turn = if attr.size > LONG_FILE_LEN {
+            Some(self.long_files.acquire().await)
+        } else {
+            None
         };
         let reader = Arc::new(Reader::new(self.client.clone(), attr.inode, escaped(path))?);
         let mut sequence = SequentialReader::new(reader, 0..attr.size);

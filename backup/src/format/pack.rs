@@ -86,15 +86,18 @@ pub fn store(keys: &Keys, id: BlobId, bytes: Bytes) -> Result<(Slot, Bytes)> {
     let len = bytes.len() as u32;
     let mut compressed =
         compress(&bytes).map_err(|error| Error::bug("compression failed").with_source(error))?;
-    let stored = match compressed.len() < bytes.len() {
-        true if keys.is_encrypted() => keys.seal(BLOB, compressed)?.into(),
-        true => {
+    let stored = if compressed.len() < bytes.len() {
+        if keys.is_encrypted() {
+            keys.seal(BLOB, compressed)?.into()
+        } else {
             // The worst-case capacity would otherwise stay allocated until the pack is uploaded.
             compressed.shrink_to_fit();
             compressed.into()
         }
-        false if keys.is_encrypted() => keys.seal(BLOB, bytes.into())?.into(),
-        false => bytes,
+    } else if keys.is_encrypted() {
+        keys.seal(BLOB, bytes.into())?.into()
+    } else {
+        bytes
     };
     let slot = Slot {
         id,
@@ -116,24 +119,27 @@ pub fn load(keys: &Keys, slot: &Slot, stored: Bytes) -> Result<Bytes> {
     if stored.len() != slot.stored_len as usize || slot.len > BLOB_LEN_MAX {
         return Err(damaged("wrong length"));
     }
-    let opened = match keys.is_encrypted() {
-        false => stored,
-        true => match keys.open(BLOB, &stored) {
+    let opened = if keys.is_encrypted() {
+        match keys.open(BLOB, &stored) {
             Ok(opened) => opened.into(),
             Err(_) => return Err(damaged("decryption failed")),
-        },
+        }
+    } else {
+        stored
     };
     let len = slot.len as usize;
-    let bytes = match opened.len() == len {
-        true => opened,
-        false => Decompressor::new()
+    let bytes = if opened.len() == len {
+        opened
+    } else {
+        Decompressor::new()
             .and_then(|mut zstd| zstd.decompress(&opened, len))
             .map_err(|error| damaged(&error.to_string()).with_source(error))?
-            .into(),
+            .into()
     };
-    match keys.name(&bytes) == slot.id {
-        true => Ok(bytes),
-        false => Err(damaged("hash mismatch")),
+    if keys.name(&bytes) == slot.id {
+        Ok(bytes)
+    } else {
+        Err(damaged("hash mismatch"))
     }
 }
 
@@ -214,10 +220,7 @@ pub fn tail_len(len: u64, last: &[u8]) -> Result<u64> {
     };
     let list = last.last_chunk().ok_or_else(damaged)?;
     let tail = u64::from(u32::from_le_bytes(*list)) + TAIL_LEN as u64;
-    match tail + HEAD_LEN <= len {
-        true => Ok(tail),
-        false => Err(damaged()),
-    }
+    if tail + HEAD_LEN <= len { Ok(tail) } else { Err(damaged()) }
 }
 
 /// Reads the list from the last bytes of a pack.

@@ -67,12 +67,13 @@ pub fn unpack(keys: &Keys, purpose: &str, bytes: &[u8]) -> Result<Vec<u8>> {
 /// As [`read`].
 pub fn decode<T: DeserializeOwned>(version: u8, encoded: &[u8]) -> Result<T> {
     let (value, len) = codec::decode_record("the record", version, encoded)?;
-    match len == encoded.len() {
-        true => Ok(value),
-        false => Err(Error::new(
+    if len == encoded.len() {
+        Ok(value)
+    } else {
+        Err(Error::new(
             Code::ChecksumMismatch,
             "is damaged: trailing bytes after the record",
-        )),
+        ))
     }
 }
 

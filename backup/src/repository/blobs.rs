@@ -196,9 +196,10 @@ impl Blobs {
     async fn read_from(&self, id: &BlobId, pack: PackObject, place: BlobLocation) -> Result<Bytes> {
         let start = u64::from(place.offset);
         let range = start..start + u64::from(place.stored_len);
-        let stored = match place.stored_len <= SHORT_LEN_MAX {
-            true => self.read_short(pack, range).await,
-            false => fetch(&self.repository, pack, range).await,
+        let stored = if place.stored_len <= SHORT_LEN_MAX {
+            self.read_short(pack, range).await
+        } else {
+            fetch(&self.repository, pack, range).await
         };
         let slot = Slot {
             id: *id,

@@ -278,9 +278,10 @@ fn check(repository: &Repository, mut pack: Pack, bytes: &Bytes) -> Pack {
 /// Store errors.
 pub async fn write_lost(repository: &Repository, lost: &[BlobId]) -> Result<()> {
     let name = format!("{DAMAGED}/{LOST}");
-    match lost.is_empty() {
-        true => repository.store.remove(&name).await,
-        false => repository.write(&name, DAMAGED_VERSION, &lost).await,
+    if lost.is_empty() {
+        repository.store.remove(&name).await
+    } else {
+        repository.write(&name, DAMAGED_VERSION, &lost).await
     }
 }
 

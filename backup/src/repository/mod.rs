@@ -149,9 +149,10 @@ impl Repository {
         if let Some(error) = damage {
             tracing::warn!("{error}; using the intact copy");
         }
-        let keys = match configuration.is_encrypted() {
-            true => configuration.unlock(&password()?)?,
-            false => Keys::none(),
+        let keys = if configuration.is_encrypted() {
+            configuration.unlock(&password()?)?
+        } else {
+            Keys::none()
         };
         let id = configuration.id;
         Ok(Repository { store, keys, id })

@@ -40,10 +40,8 @@ impl Lost {
         self.unknown += below.unknown;
         let capacity = PATHS_MAX.saturating_sub(self.paths.len());
         let paths = below.paths.iter().take(capacity);
-        let paths = paths.map(|path| match path.is_empty() {
-            true => name.to_vec(),
-            false => [name, b"/", path].concat(),
-        });
+        let paths = paths
+            .map(|path| if path.is_empty() { name.to_vec() } else { [name, b"/", path].concat() });
         self.paths.extend(paths);
     }
 

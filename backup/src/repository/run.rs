@@ -207,13 +207,12 @@ impl Run {
         match created {
             // The manifest may have been stored by a request whose response was lost.
             Err(error) if error.code == Code::Exists => {
-                match repository.store.get(&name, None).await? == bytes {
-                    true => Ok(()),
-                    false => {
-                        let text = "this backup was presumed dead after a day without a heartbeat: run it again, \
+                if repository.store.get(&name, None).await? == bytes {
+                    Ok(())
+                } else {
+                    let text = "this backup was presumed dead after a day without a heartbeat: run it again, \
                          which reuses the data already stored";
-                        Err(Error::new(Code::SessionLost, text))
-                    }
+                    Err(Error::new(Code::SessionLost, text))
                 }
             }
             created => created,

@@ -103,10 +103,7 @@ impl State {
         };
         let builder = open.get_or_insert_with(PackBuilder::begin);
         builder.push(slot, stored);
-        match builder.is_full() {
-            true => open.take(),
-            false => None,
-        }
+        if builder.is_full() { open.take() } else { None }
     }
 }
 
@@ -180,13 +177,12 @@ impl Writer {
     /// # Errors
     /// Store errors, including those of earlier blobs.
     pub async fn store(&self, kind: Kind, bytes: Bytes) -> Result<BlobId> {
-        let (id, full) = match bytes.len() <= SHORT_LEN_MAX {
-            true => self.shared.put(kind, bytes)?,
-            false => {
-                let shared = self.shared.clone();
-                let put = task::spawn_blocking(move || shared.put(kind, bytes));
-                put.await.map_err(failed_task)??
-            }
+        let (id, full) = if bytes.len() <= SHORT_LEN_MAX {
+            self.shared.put(kind, bytes)?
+        } else {
+            let shared = self.shared.clone();
+            let put = task::spawn_blocking(move || shared.put(kind, bytes));
+            put.await.map_err(failed_task)??
         };
         if let Some(full) = full {
             let turn = self.uploads.clone().acquire_owned().await;

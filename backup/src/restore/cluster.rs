@@ -192,9 +192,10 @@ impl Cluster {
             Node::CharDevice(device) | Node::BlockDevice(device) => there.device == *device,
             _ => true,
         };
-        match is_same && there.kind == entry.attr().kind {
-            true => Ok(there),
-            false => Err(in_the_way(escaped(&entry.name), describe(there.kind))),
+        if is_same && there.kind == entry.attr().kind {
+            Ok(there)
+        } else {
+            Err(in_the_way(escaped(&entry.name), describe(there.kind)))
         }
     }
 
@@ -296,10 +297,7 @@ fn wanted(entry: &Entry) -> Metadata {
 
 /// The name of an entry in warnings.
 fn shown(entry: &Entry) -> String {
-    match entry.name.is_empty() {
-        true => "/".to_owned(),
-        false => escaped(&entry.name),
-    }
+    if entry.name.is_empty() { "/".to_owned() } else { escaped(&entry.name) }
 }
 
 fn describe(kind: FileKind) -> &'static str {
@@ -445,9 +443,10 @@ impl Destination for Cluster {
         match linked.await {
             Err(error) if error.code == Code::Exists => {
                 let there = self.client.lookup(parent.inode, &entry.name).await?;
-                match there.inode == first {
-                    true => Ok(()),
-                    false => Err(in_the_way(escaped(&entry.name), describe(there.kind))),
+                if there.inode == first {
+                    Ok(())
+                } else {
+                    Err(in_the_way(escaped(&entry.name), describe(there.kind)))
                 }
             }
             linked => linked.map(drop),

@@ -137,9 +137,10 @@ impl Disk {
             Node::CharDevice(device) | Node::BlockDevice(device) => there.rdev() == *device,
             _ => true,
         };
-        match is_same && kind == entry.attr().kind {
-            true => Ok(Some(there)),
-            false => Err(in_the_way(path.display(), what)),
+        if is_same && kind == entry.attr().kind {
+            Ok(Some(there))
+        } else {
+            Err(in_the_way(path.display(), what))
         }
     }
 

@@ -423,9 +423,10 @@ impl<D: Destination> Restoring<D> {
         let (jobs, run_len) = &mut self.run;
         jobs.push(job);
         *run_len = run_len.saturating_add(len);
-        match jobs.len() >= RUN_FILES_MAX || *run_len >= RUN_LEN_MAX {
-            true => self.end_run().await,
-            false => Ok(()),
+        if jobs.len() >= RUN_FILES_MAX || *run_len >= RUN_LEN_MAX {
+            self.end_run().await
+        } else {
+            Ok(())
         }
     }
 

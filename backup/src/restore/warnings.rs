@@ -66,9 +66,10 @@ impl Warnings {
     pub(super) fn report(&self, name: impl Display, mismatches: Vec<Mismatch>) -> Result<()> {
         let mut refused = Vec::new();
         for mismatch in mismatches {
-            match mismatch.refused {
-                true => refused.push(mismatch.text),
-                false => self.count(&name, mismatch.topic(), mismatch.text),
+            if mismatch.refused {
+                refused.push(mismatch.text)
+            } else {
+                self.count(&name, mismatch.topic(), mismatch.text)
             }
         }
         if refused.is_empty() {

@@ -107,10 +107,7 @@ impl Cluster {
         let name = format!("unfinished-{:016x}", rand::random::<u64>());
         let temporary = (root, name.as_bytes());
         let made = self.upload(temporary, pieces, PRIVATE, true).await?;
-        let mode = match replace {
-            true => RenameMode::Replace,
-            false => RenameMode::NoReplace,
-        };
+        let mode = if replace { RenameMode::Replace } else { RenameMode::NoReplace };
         let named = match self.hand_over(&made, model, model.object_mode()).await {
             Ok(()) => self.client.rename_in(temporary, place, mode).await,
             Err(error) => Err(error),

@@ -171,14 +171,13 @@ fn store(root: &Path, path: &Path, pieces: &[Bytes], replace: bool) -> io::Resul
 fn store_once(root: &Path, path: &Path, pieces: &[Bytes], replace: bool) -> io::Result<()> {
     let access = Access::of(root).map_or_else(|| Access::first(root), Ok)?;
     let folder = path.parent().unwrap_or(root);
-    let temporary = match folder == root {
-        true => root.join(unfinished_name()),
-        false => {
-            let unfinished = root.join(UNFINISHED);
-            make_folder(root, &unfinished, &access)?;
-            make_folder(root, folder, &access)?;
-            unfinished.join(unfinished_name())
-        }
+    let temporary = if folder == root {
+        root.join(unfinished_name())
+    } else {
+        let unfinished = root.join(UNFINISHED);
+        make_folder(root, &unfinished, &access)?;
+        make_folder(root, folder, &access)?;
+        unfinished.join(unfinished_name())
     };
     let write = || {
         let mut file = access.create_file(&temporary)?;
@@ -187,9 +186,10 @@ fn store_once(root: &Path, path: &Path, pieces: &[Bytes], replace: bool) -> io::
         file.sync_all()?;
         // Some network file systems do not rename open files.
         drop(file);
-        match replace {
-            true => fs::rename(&temporary, path),
-            false => rename_no_replace(&temporary, path),
+        if replace {
+            fs::rename(&temporary, path)
+        } else {
+            rename_no_replace(&temporary, path)
         }
     };
     if let Err(error) = write() {

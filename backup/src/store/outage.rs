@@ -7,10 +7,8 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// How long a request waits before the store is probed, and the timeout of that probe.
-const PROBE_AFTER: Duration = match cfg!(test) {
-    true => Duration::from_millis(20),
-    false => Duration::from_secs(10),
-};
+const PROBE_AFTER: Duration =
+    if cfg!(test) { Duration::from_millis(20) } else { Duration::from_secs(10) };
 
 /// Reports each outage of a store once.
 #[derive(Default)]

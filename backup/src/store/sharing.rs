@@ -42,10 +42,7 @@ impl Rights {
     /// may write was prepared for sharing; a directory that is group-writable only by the umask was not.
     pub fn first_mode(self) -> u32 {
         let shared = SET_GID | 0o070;
-        match self.mode & shared == shared {
-            true => PRIVATE | 0o060,
-            false => PRIVATE,
-        }
+        if self.mode & shared == shared { PRIVATE | 0o060 } else { PRIVATE }
     }
 }
 

@@ -61,15 +61,13 @@ impl Processes {
 
     /// Describes which processes the CPU time covers.
     pub fn note(&self) -> String {
-        match self.has_all_servers {
-            true => format!(
+        if self.has_all_servers {
+            format!(
                 "CPU: the client and all servers, {} processes on this machine",
                 self.pids.len()
-            ),
-            false => {
-                "CPU: the client, and only the servers that run on this machine as the same user"
-                    .into()
-            }
+            )
+        } else {
+            "CPU: the client, and only the servers that run on this machine as the same user".into()
         }
     }
 

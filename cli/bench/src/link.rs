@@ -66,9 +66,10 @@ async fn listen(context: &Context, identity: &Identity, address: &Address) -> Re
         .await
         .with_context(|| format!("cannot listen on {}", address.text()))?;
     let local = listener.local_addr()?;
-    match context.json {
-        true => context.print_json(&json!({ "listening": local.to_string() }))?,
-        false => context.print(&format!("listening on {local}\n"))?,
+    if context.json {
+        context.print_json(&json!({ "listening": local.to_string() }))?
+    } else {
+        context.print(&format!("listening on {local}\n"))?
     }
     loop {
         let (socket, peer) = listener.accept().await?;

@@ -100,17 +100,15 @@ impl Figure {
 
     /// The unit that events are counted per, in text and in JSON keys.
     fn event_unit(&self) -> (&'static str, &'static str) {
-        match self.is_bytes() {
-            true => ("MB", "mb"),
-            false => ("op", "operation"),
-        }
+        if self.is_bytes() { ("MB", "mb") } else { ("op", "operation") }
     }
 }
 
 fn rate_text(rate: f64, is_bytes: bool) -> String {
-    match is_bytes {
-        true => format!("{:.3} GB/s", rate / GB),
-        false => format!("{}/s", grouped(rate as u64)),
+    if is_bytes {
+        format!("{:.3} GB/s", rate / GB)
+    } else {
+        format!("{}/s", grouped(rate as u64))
     }
 }
 
@@ -128,9 +126,10 @@ impl Report {
     /// # Errors
     /// Standard output cannot be written.
     pub fn print(&self, context: &Context) -> Result<()> {
-        match context.json {
-            true => context.print_json(&self.json()),
-            false => context.print(&self.text()),
+        if context.json {
+            context.print_json(&self.json())
+        } else {
+            context.print(&self.text())
         }
     }
 

@@ -120,10 +120,7 @@ impl Stream {
     /// The last file gets the remainder.
     fn len_of(&self, number: u64) -> u64 {
         let each = self.size / self.files();
-        match number + 1 == self.files() {
-            true => self.size - each * number,
-            false => each,
-        }
+        if number + 1 == self.files() { self.size - each * number } else { each }
     }
 
     fn what(&self, verb: &str, bed: &Bed<'_>) -> String {

@@ -148,10 +148,7 @@ impl Failures {
     /// # Errors
     /// [`Reported`] if anything failed.
     pub fn end(&self) -> anyhow::Result<()> {
-        match self.any {
-            true => Err(Reported.into()),
-            false => Ok(()),
-        }
+        if self.any { Err(Reported.into()) } else { Ok(()) }
     }
 }
 

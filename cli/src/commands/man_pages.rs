@@ -36,9 +36,10 @@ impl ManPages {
             std::fs::write(&path, text)
                 .with_context(|| format!("cannot write {}", path.display()))?;
         }
-        match context.json {
-            true => context.print_json(&json!({ "pages": pages.keys().collect::<Vec<_>>() })),
-            false => context.print(&format!("wrote {} manual pages to {shown}\n", pages.len())),
+        if context.json {
+            context.print_json(&json!({ "pages": pages.keys().collect::<Vec<_>>() }))
+        } else {
+            context.print(&format!("wrote {} manual pages to {shown}\n", pages.len()))
         }
     }
 }

@@ -83,10 +83,7 @@ impl ChangeFlags {
         };
         let mut failures = Failures::new(context.command);
         for path in paths.iter().map(RemotePath::bytes) {
-            let found = match follow {
-                true => client.stat(path).await,
-                false => client.lstat(path).await,
-            };
+            let found = if follow { client.stat(path).await } else { client.lstat(path).await };
             let attr = match found {
                 Ok(attr) => attr,
                 Err(error) => {
@@ -110,10 +107,7 @@ impl ChangeFlags {
     }
 
     fn failure(&self, error: quarry_common::Error) -> anyhow::Error {
-        match self.silent {
-            true => Reported.into(),
-            false => error.into(),
-        }
+        if self.silent { Reported.into() } else { error.into() }
     }
 }
 

@@ -59,10 +59,7 @@ pub fn relative(path: &[u8], dir: &[u8]) -> Vec<u8> {
         .count();
     let up = names(dir).skip(shared).map(|_| &b".."[..]);
     let steps: Vec<&[u8]> = up.chain(names(path).skip(shared)).collect();
-    match steps.is_empty() {
-        true => b".".to_vec(),
-        false => steps.join(&b'/'),
-    }
+    if steps.is_empty() { b".".to_vec() } else { steps.join(&b'/') }
 }
 
 /// Returns `/a`, `/a/b` and `/a/b/c` for `/a/b/c/`.

@@ -72,19 +72,22 @@ impl Tree<'_> {
             are_listed = has_wildcards(component) || component.contains(&b'\\');
             for dir in &paths {
                 let literal = dir.join(component);
-                match are_listed && !self.exists(&literal).await? {
-                    true => below.extend(self.matches_in(dir, component).await?),
-                    false => below.push(literal),
+                if are_listed && !self.exists(&literal).await? {
+                    below.extend(self.matches_in(dir, component).await?)
+                } else {
+                    below.push(literal)
                 }
             }
             paths = below;
         }
         let mut matches = Vec::new();
         for path in paths {
-            match pattern.wants_directory() {
-                true if self.exists(&path.join(b"")).await? => matches.push(path.join(b"")),
-                false if are_listed || self.exists(&path).await? => matches.push(path),
-                _ => {}
+            if pattern.wants_directory() {
+                if self.exists(&path.join(b"")).await? {
+                    matches.push(path.join(b""))
+                }
+            } else if are_listed || self.exists(&path).await? {
+                matches.push(path)
             }
         }
         Ok(matches)

@@ -124,9 +124,10 @@ impl Events {
         let line = format!("'{}' -> '{}'\n", escape(from), escape(to));
         // The transfer continues if the output is closed.
         self.display.above(|| {
-            let _ = match is_json {
-                true => std::io::stderr().write_all(line.as_bytes()),
-                false => std::io::stdout().write_all(line.as_bytes()),
+            let _ = if is_json {
+                std::io::stderr().write_all(line.as_bytes())
+            } else {
+                std::io::stdout().write_all(line.as_bytes())
             };
         });
     }

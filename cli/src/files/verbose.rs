@@ -44,13 +44,12 @@ impl Verbose {
             return;
         }
         let mut state = lock(&self.state);
-        let text = match self.json {
-            true => {
-                let separator = if state.has_printed { ',' } else { '[' };
-                let object = json_object(paths, json!({ "action": action }));
-                format!("{separator}\n{object}")
-            }
-            false => format!("{line}\n"),
+        let text = if self.json {
+            let separator = if state.has_printed { ',' } else { '[' };
+            let object = json_object(paths, json!({ "action": action }));
+            format!("{separator}\n{object}")
+        } else {
+            format!("{line}\n")
         };
         state.print(&text);
     }

@@ -26,9 +26,10 @@ const CHECK_EVERY: Timespec = Timespec {
 };
 
 fn open(path: &Path, flags: OFlags) -> io::Result<File> {
-    Ok(File::from(match is_standard_input(path) {
-        true => io::stdin().as_fd().try_clone_to_owned()?,
-        false => rustix::fs::open(path, flags | OFlags::CLOEXEC, Mode::empty())?,
+    Ok(File::from(if is_standard_input(path) {
+        io::stdin().as_fd().try_clone_to_owned()?
+    } else {
+        rustix::fs::open(path, flags | OFlags::CLOEXEC, Mode::empty())?
     }))
 }
 

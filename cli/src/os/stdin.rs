@@ -59,10 +59,12 @@ pub fn is_standard_input(path: &Path) -> bool {
 
 /// Opens `path`, or duplicates standard input, if it is a regular file.
 pub fn regular_input(path: &Path) -> Option<File> {
-    let file = match is_standard_input(path) {
-        true => File::from(io::stdin().as_fd().try_clone_to_owned().ok()?),
-        false if path.is_file() => File::open(path).ok()?,
-        false => return None,
+    let file = if is_standard_input(path) {
+        File::from(io::stdin().as_fd().try_clone_to_owned().ok()?)
+    } else if path.is_file() {
+        File::open(path).ok()?
+    } else {
+        return None;
     };
     file.metadata().ok()?.is_file().then_some(file)
 }

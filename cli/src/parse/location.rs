@@ -52,9 +52,10 @@ impl Operand {
                 RemotePath::from_bytes(rest[slash..].to_vec())?,
             ));
         }
-        Ok(match RemotePath::is_url(typed) {
-            true => Operand::Remote(RemotePath::parse(typed)?),
-            false => Operand::Local(destination(typed)?.to_owned()),
+        Ok(if RemotePath::is_url(typed) {
+            Operand::Remote(RemotePath::parse(typed)?)
+        } else {
+            Operand::Local(destination(typed)?.to_owned())
         })
     }
 

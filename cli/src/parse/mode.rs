@@ -103,10 +103,7 @@ impl ModeChange {
                 mode: bits,
                 keeps_set_id,
             } => {
-                let kept = match is_directory && *keeps_set_id {
-                    true => mode & 0o6000,
-                    false => 0,
-                };
+                let kept = if is_directory && *keeps_set_id { mode & 0o6000 } else { 0 };
                 return bits | kept;
             }
             ModeChange::Steps(steps) => steps,
@@ -138,10 +135,7 @@ impl Step {
         }
         bits &= self.classes;
         // A directory keeps its set-id bits unless they are named.
-        let kept = match is_directory {
-            true => 0o6000 & !bits,
-            false => 0,
-        };
+        let kept = if is_directory { 0o6000 & !bits } else { 0 };
         if self.masked {
             bits &= !umask;
         }

@@ -18,13 +18,17 @@ pub struct NoLeader(pub Diagnosis);
 impl fmt::Display for NoLeader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verdict = self.0.verdict();
-        match self.0.probe.0.iter().any(ProbeResult::answers) {
-            true if self.0.unreachable_leader().is_some() => f.write_str(&verdict),
-            true => write!(f, "the cluster has no leader: {verdict}"),
-            false => write!(
+        if self.0.probe.0.iter().any(ProbeResult::answers) {
+            if self.0.unreachable_leader().is_some() {
+                f.write_str(&verdict)
+            } else {
+                write!(f, "the cluster has no leader: {verdict}")
+            }
+        } else {
+            write!(
                 f,
                 "the cluster is unreachable: {verdict}, or check the network and the addresses in the client file"
-            ),
+            )
         }
     }
 }

@@ -99,9 +99,10 @@ impl Progress {
         if !self.features.is_empty() {
             text.push_str(&list("finalizing enables", &self.features));
         }
-        text.push_str(&match self.can_finalize {
-            true => "all servers are upgraded: run 'quarry upgrade finalize'\n".to_owned(),
-            false => list("before you can finalize", &self.blockers),
+        text.push_str(&if self.can_finalize {
+            "all servers are upgraded: run 'quarry upgrade finalize'\n".to_owned()
+        } else {
+            list("before you can finalize", &self.blockers)
         });
         text
     }

@@ -139,12 +139,11 @@ fn above(path: &[u8]) -> Option<&[u8]> {
 
 /// Refuses `..` in the part of a path that is walked in a snapshot.
 fn reject_dot_dot(path: &[u8], part: &[u8]) -> Result<()> {
-    match part.split(|byte| *byte == b'/').any(|name| name == b"..") {
-        true => {
-            let text = format!("{}: a path in a snapshot cannot contain '..'", shown(path));
-            Err(Error::new(Code::Invalid, text))
-        }
-        false => Ok(()),
+    if part.split(|byte| *byte == b'/').any(|name| name == b"..") {
+        let text = format!("{}: a path in a snapshot cannot contain '..'", shown(path));
+        Err(Error::new(Code::Invalid, text))
+    } else {
+        Ok(())
     }
 }
 

@@ -42,9 +42,10 @@ impl RequestContext {
             let deadline = begun + self.shared.options.data_deadline;
             let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(250));
             loop {
-                let result = match only.is_none() && is_groupable(&op) {
-                    true => self.mutate_grouped(op.clone()).await,
-                    false => self.submit_in(only, op.clone()).await,
+                let result = if only.is_none() && is_groupable(&op) {
+                    self.mutate_grouped(op.clone()).await
+                } else {
+                    self.submit_in(only, op.clone()).await
                 };
                 match result {
                     Err(error)

@@ -123,9 +123,10 @@ impl RequestContext {
     pub(crate) fn mutate_grouped(&self, op: Op) -> impl Future<Output = Result<OpReply>> + use<> {
         let (reply, replied) = oneshot::channel();
         let is_plain = self.snapshot_view.is_none() && self.tokens.all().is_empty();
-        match is_plain && is_groupable(&op) {
-            true => self.join_group(Member { op, reply }),
-            false => self.spawn_alone(Member { op, reply }),
+        if is_plain && is_groupable(&op) {
+            self.join_group(Member { op, reply })
+        } else {
+            self.spawn_alone(Member { op, reply })
         }
         async {
             let lost = |error| Error::bug("a commit task failed").with_source(error);

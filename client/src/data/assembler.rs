@@ -383,9 +383,10 @@ impl Assembler {
                 places: coalesced.places(),
                 flush: RangeWriter::write_all(self.link.clone(), self.shard, pieces),
             });
-            let count = match coalesced.len >= LARGE_COALESCED_LEN_MIN {
-                true => LARGE_COALESCED_MAX,
-                false => ENDED_MAX,
+            let count = if coalesced.len >= LARGE_COALESCED_LEN_MIN {
+                LARGE_COALESCED_MAX
+            } else {
+                ENDED_MAX
             };
             self.settle(count, ENDED_LEN_MAX).await?;
         }

@@ -133,14 +133,15 @@ impl DataLink {
                 known.is_none_or(|(bad_rounds, _)| *bad_rounds < ROUNDS_OF_BAD)
             });
             let stall_timeout = stall_timeout_in(round);
-            let mut turn = match round == 0 && range.ticket.is_some() {
-                true => Box::pin(tokio::time::timeout_at(
+            let mut turn = if round == 0 && range.ticket.is_some() {
+                Box::pin(tokio::time::timeout_at(
                     deadline.into(),
                     self.take_turn(range, &mut sources),
                 ))
                 .await
-                .unwrap_or(None),
-                false => None,
+                .unwrap_or(None)
+            } else {
+                None
             };
             let mut untried = sources.into_iter();
             let mut failed: Vec<(DiskId, Error)> = Vec::new();
@@ -590,9 +591,10 @@ fn cut(pieces: &mut Vec<Bytes>, mut from: usize, mut len: usize) {
 
 /// QUIC delivers one piece per packet, over 700 per MiB on Ethernet. One copy costs less than a write for each of them.
 fn join_if_short(pieces: Vec<Bytes>) -> Vec<Bytes> {
-    match pieces.len() > 1 && (total(&pieces) as usize) < pieces.len() * PIECE_LEN_MIN {
-        true => vec![Bytes::from(pieces.concat())],
-        false => pieces,
+    if pieces.len() > 1 && (total(&pieces) as usize) < pieces.len() * PIECE_LEN_MIN {
+        vec![Bytes::from(pieces.concat())]
+    } else {
+        pieces
     }
 }
 

@@ -32,9 +32,10 @@ struct Write {
 
 impl Write {
     async fn send(self, assembler: &mut Assembler) -> Result<()> {
-        match self.is_coalesced {
-            true => assembler.write_coalesced(self.offset, self.bytes).await,
-            false => assembler.write(self.offset, self.bytes).await,
+        if self.is_coalesced {
+            assembler.write_coalesced(self.offset, self.bytes).await
+        } else {
+            assembler.write(self.offset, self.bytes).await
         }
     }
 }

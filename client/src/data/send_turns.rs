@@ -49,10 +49,7 @@ impl SendTurns {
         let new = || FairQueue::new("the client", "chunks", CAPACITY, &Refusals::default());
         SendTurn {
             queue: heads.entry(head).or_insert_with(new).clone(),
-            class: match capacity as usize <= FRAME_LEN_MAX {
-                true => self.short,
-                false => self.long,
-            },
+            class: if capacity as usize <= FRAME_LEN_MAX { self.short } else { self.long },
             permit: None,
         }
     }

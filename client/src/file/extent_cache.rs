@@ -116,10 +116,8 @@ impl ExtentCache {
             let Range { start, end } = last.range();
             range.end == start || (end..end.saturating_add(self.ahead / 4)).contains(&range.start)
         });
-        let wanted = extent_len.saturating_mul(match is_scan {
-            true => EXTENTS_AHEAD_OF_SCAN,
-            false => EXTENTS_AHEAD,
-        });
+        let wanted =
+            extent_len.saturating_mul(if is_scan { EXTENTS_AHEAD_OF_SCAN } else { EXTENTS_AHEAD });
         let ahead = wanted.min(self.ahead * GROWTH_MAX);
         self.ahead = ahead.clamp(BLOCK_LEN as u64, AHEAD);
         if invalidations != self.invalidations || self.version() > Some(version) {

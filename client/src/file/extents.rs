@@ -76,9 +76,10 @@ impl Window {
         let to = offset.saturating_add(len.min(AHEAD));
         let near = Window::fetch_to(context, inode, offset, to).await?;
         // One more request finds the end of a hole of any length.
-        match len >= AHEAD && near.extents.is_empty() && near.to < near.size {
-            true => Window::fetch_to(context, inode, offset, near.size).await,
-            false => Ok(near),
+        if len >= AHEAD && near.extents.is_empty() && near.to < near.size {
+            Window::fetch_to(context, inode, offset, near.size).await
+        } else {
+            Ok(near)
         }
     }
 

@@ -70,9 +70,10 @@ impl ReadWindow {
         self.waited += waited;
         let took = now.saturating_duration_since(self.since);
         let rate = self.consumed as f64 / took.as_secs_f64();
-        let is_over = match rate < FAST {
-            true => self.consumed >= WINDOW_LEN.max(self.limit / 2),
-            false => self.consumed >= 2 * self.limit && took >= TRIAL_TIME,
+        let is_over = if rate < FAST {
+            self.consumed >= WINDOW_LEN.max(self.limit / 2)
+        } else {
+            self.consumed >= 2 * self.limit && took >= TRIAL_TIME
         };
         if !is_over {
             return;
@@ -97,9 +98,10 @@ impl ReadWindow {
     /// Keeps or reverts the size on trial, and returns the next one.
     fn judge(&mut self, rate: f64, before: Option<(u64, f64)>) -> u64 {
         if let Some((limit, earlier)) = before {
-            let is_better = match self.tries_larger {
-                true => rate >= earlier * GAIN_MIN,
-                false => rate * GAIN_MIN > earlier,
+            let is_better = if self.tries_larger {
+                rate >= earlier * GAIN_MIN
+            } else {
+                rate * GAIN_MIN > earlier
             };
             if !is_better {
                 (self.tries_larger, self.rest) = (!self.tries_larger, REST_ROUNDS);

@@ -91,10 +91,7 @@ impl Stride {
             start_min: (self.start_min + step_min).clamp(start, start + error),
             end_max: (self.end_max + step_max).clamp(end - error, end),
             // Predictions that assumed no rounding are wrong from here on.
-            ahead: match is_exact == self.is_exact {
-                true => self.ahead.saturating_sub(1),
-                false => 0,
-            },
+            ahead: if is_exact == self.is_exact { self.ahead.saturating_sub(1) } else { 0 },
         })
     }
 

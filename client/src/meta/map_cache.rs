@@ -181,10 +181,7 @@ impl MapCache {
                     Coverage::Rows => Scope::Rows,
                     Coverage::Whole => Scope::Whole,
                 };
-                let since = match coverage == have.coverage {
-                    true => have.epoch,
-                    false => Epoch::ZERO,
-                };
+                let since = if coverage == have.coverage { have.epoch } else { Epoch::ZERO };
                 let generation = have.generation;
                 drop(have);
                 let query = MapQuery::new(since, scope);

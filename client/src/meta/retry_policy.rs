@@ -208,9 +208,10 @@ impl RetryPolicy {
             self.named_leader = redirect_target(attempt.error);
         }
         self.is_mutation = attempt.is_mutation;
-        match attempt.replied {
-            true => self.responsive.insert(attempt.server),
-            false => self.responsive.remove(&attempt.server),
+        if attempt.replied {
+            self.responsive.insert(attempt.server)
+        } else {
+            self.responsive.remove(&attempt.server)
         };
         let reply_time = match (attempt.replied, code) {
             (true, Code::NotLeader) => Some(attempt.duration),
@@ -222,9 +223,10 @@ impl RetryPolicy {
         // that loses its term replies `NotLeader` to a proposal that may still commit.
         self.in_doubt |= !rejected && code != Code::Overloaded;
         let refused = rejected || (code == Code::Unreachable && attempt.duration < REFUSED_WITHIN);
-        match refused {
-            true => self.refusals += 1,
-            false => (self.refusals, self.refused_since) = (0, attempt.sent_at + attempt.duration),
+        if refused {
+            self.refusals += 1
+        } else {
+            (self.refusals, self.refused_since) = (0, attempt.sent_at + attempt.duration)
         }
         self.all_refuse = !ever_reached && self.refusals >= servers.len();
         Decision::Retry {
@@ -238,9 +240,10 @@ impl RetryPolicy {
             return Step::GiveUp(self.timed_out());
         }
         // Try every server once without a pause, then give an election time to finish.
-        match self.attempts.is_multiple_of(server_count) || self.last_code == Code::Overloaded {
-            true => Step::BackOff,
-            false => Step::RetryNow,
+        if self.attempts.is_multiple_of(server_count) || self.last_code == Code::Overloaded {
+            Step::BackOff
+        } else {
+            Step::RetryNow
         }
     }
 
@@ -271,9 +274,10 @@ impl RetryPolicy {
 
     /// When retries end, given the failures so far.
     pub fn give_up_at(&self) -> Instant {
-        match self.all_refuse {
-            true => self.deadline.min(self.refused_since + REFUSED_TIMEOUT),
-            false => self.deadline,
+        if self.all_refuse {
+            self.deadline.min(self.refused_since + REFUSED_TIMEOUT)
+        } else {
+            self.deadline
         }
     }
 

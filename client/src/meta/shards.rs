@@ -22,10 +22,7 @@ pub const SHARD_COUNT_MAX: usize = SHARDS_MAX as usize;
 
 /// The shard that answers for the id `shard`. No cluster has an id beyond the limit, and the first shard says so.
 pub fn valid(shard: ShardId) -> ShardId {
-    match (shard.0 as usize) < SHARD_COUNT_MAX {
-        true => shard,
-        false => ShardId::FIRST,
-    }
+    if (shard.0 as usize) < SHARD_COUNT_MAX { shard } else { ShardId::FIRST }
 }
 
 /// The client's state for one shard.

@@ -160,11 +160,12 @@ impl Ends {
 
     /// Fails if the source was restored since it was found.
     pub async fn check_incarnation(&self) -> Result<()> {
-        match self.source.client.update_map().await?.epoch.incarnation() == self.incarnation {
-            true => Ok(()),
-            false => refuse(format!(
+        if self.source.client.update_map().await?.epoch.incarnation() == self.incarnation {
+            Ok(())
+        } else {
+            refuse(format!(
                 "the source was restored during the round: {RESYNC}"
-            )),
+            ))
         }
     }
 

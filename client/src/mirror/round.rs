@@ -186,12 +186,13 @@ impl Runner {
         if let Some(base) = &mut base {
             let mut depth = holds::requested(&repaired);
             if is_changed {
-                match depth.is_some()
+                if depth.is_some()
                     && !state.has_own_changes
                     && replay::is_being_repaired(writer, base).await?
                 {
-                    true => depth = depth.max(Some(Depth::Metadata)),
-                    false => replay::roll_back(writer, &base.target, transfer).await?,
+                    depth = depth.max(Some(Depth::Metadata))
+                } else {
+                    replay::roll_back(writer, &base.target, transfer).await?
                 }
             }
             if let Some(depth) = depth
@@ -336,8 +337,9 @@ async fn interrupted(ends: &Ends, state: &Target) -> Result<Option<Work>> {
 }
 
 fn explain(error: Error) -> Error {
-    match error.code == Code::ClusterFull || error.code.is_quota() {
-        true => error.context("the target is full, and keeps its last complete snapshot"),
-        false => error,
+    if error.code == Code::ClusterFull || error.code.is_quota() {
+        error.context("the target is full, and keeps its last complete snapshot")
+    } else {
+        error
     }
 }

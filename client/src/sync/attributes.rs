@@ -162,9 +162,10 @@ impl Jobs {
         let has_new_time = result.mtime != Some(before.mtime) && !target.is_directory();
         let has_new_access =
             (result.mode, result.uid, result.gid) != (before.mode, before.uid, before.gid);
-        Ok(match has_new_xattrs || has_new_time || has_new_access {
-            true => Outcome::Changed(SyncAction::Attributes, 0),
-            false => Outcome::Unchanged,
+        Ok(if has_new_xattrs || has_new_time || has_new_access {
+            Outcome::Changed(SyncAction::Attributes, 0)
+        } else {
+            Outcome::Unchanged
         })
     }
 

@@ -37,10 +37,7 @@ impl LongFiles {
 
     /// Waits until a file of `len` bytes may start. Keep the permit until it is done.
     pub async fn admit(&self, len: u64) -> Option<SemaphorePermit<'_>> {
-        match len > self.len {
-            true => self.slots.acquire().await.ok(),
-            false => None,
-        }
+        if len > self.len { self.slots.acquire().await.ok() } else { None }
     }
 }
 

@@ -184,9 +184,10 @@ impl Jobs {
                 .await?
             }
             (Side::Cluster(client), Side::Cluster(writer)) => {
-                let reader = match client.has_cluster_of(writer) {
-                    true => writer.with_view_of(client),
-                    false => client.clone(),
+                let reader = if client.has_cluster_of(writer) {
+                    writer.with_view_of(client)
+                } else {
+                    client.clone()
                 };
                 Box::pin(copy_entry(
                     (&reader, writer),
@@ -250,10 +251,7 @@ impl Jobs {
         let side = &self.trees.target;
         let is_root = self.is_root(listed);
         self.transfer.settler.close(listed.attr.inode);
-        let target = match is_stale {
-            true => side.refresh(listed).await?,
-            false => listed.clone(),
-        };
+        let target = if is_stale { side.refresh(listed).await? } else { listed.clone() };
         let Some(source) = pair.source.as_ref().filter(|_| !is_root) else {
             if target.attr.mode != listed.attr.mode {
                 side.set_mode(&target, listed.attr.mode).await?;
@@ -263,9 +261,10 @@ impl Jobs {
         let Some(change) = Box::pin(self.difference(source, &target)).await? else {
             // It may have been narrowed before it was filled.
             let access = |node: &Node| (node.attr.mode, node.attr.uid);
-            return Ok(match pair.is_new || access(&target) == access(listed) {
-                true => Outcome::Unchanged,
-                false => Outcome::Changed(SyncAction::Attributes, 0),
+            return Ok(if pair.is_new || access(&target) == access(listed) {
+                Outcome::Unchanged
+            } else {
+                Outcome::Changed(SyncAction::Attributes, 0)
             });
         };
         match self

@@ -69,9 +69,10 @@ impl Links {
         // Names that are links in the target but separate files in the source are separated.
         let is_taken = key_of(target).is_some()
             && *self.targets.entry(target.id()).or_insert(source.id()) != source.id();
-        Some(Job::Update(match is_taken {
-            true => Plan::Copy,
-            false => plan::plan(&source.attr, &target.attr, rules),
+        Some(Job::Update(if is_taken {
+            Plan::Copy
+        } else {
+            plan::plan(&source.attr, &target.attr, rules)
         }))
     }
 

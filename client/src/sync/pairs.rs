@@ -151,9 +151,10 @@ impl Trees {
         let source = directory.source.as_ref();
         let is_short = source.is_some_and(|node| node.attr.size <= LISTED_WITH_EXTENTS_MAX);
         // Only in a new directory is every file certain to be downloaded.
-        let detail = match directory.is_new && is_short && self.target.is_local() {
-            true => Detail::Extents,
-            false => Detail::Attrs,
+        let detail = if directory.is_new && is_short && self.target.is_local() {
+            Detail::Extents
+        } else {
+            Detail::Attrs
         };
         let (sources, targets) = tokio::try_join!(
             list(&self.source, source, detail),

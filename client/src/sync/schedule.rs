@@ -258,9 +258,10 @@ impl Schedule<'_> {
     fn admit_deletion(&mut self) -> bool {
         let limit = self.jobs.options.max_delete;
         let is_admitted = limit.is_none_or(|limit| self.deletions_started < limit);
-        match is_admitted {
-            true => self.deletions_started += 1,
-            false => self.report.deletions_over_limit += 1,
+        if is_admitted {
+            self.deletions_started += 1
+        } else {
+            self.report.deletions_over_limit += 1
         }
         is_admitted
     }
@@ -399,9 +400,10 @@ impl Schedule<'_> {
                 directory.similar = similar_names(&pairs);
             }
         }
-        match self.is_deleting {
-            true => pairs = deletions_first(pairs),
-            false => self.make_directories(id, &mut pairs).await,
+        if self.is_deleting {
+            pairs = deletions_first(pairs)
+        } else {
+            self.make_directories(id, &mut pairs).await
         }
         Ok(Entries::new(id, pairs))
     }
@@ -533,12 +535,11 @@ impl Schedule<'_> {
             return self.release(parent);
         }
         let is_due = pair.target.is_some() && !self.postponed.contains_key(&pair.path);
-        match is_due && (is_open || pair.is_new || !self.is_deleting) {
-            true => {
-                self.ready
-                    .push_back((parent, pair, Job::FinishDirectory { is_stale: is_open }))
-            }
-            false => self.release(parent),
+        if is_due && (is_open || pair.is_new || !self.is_deleting) {
+            self.ready
+                .push_back((parent, pair, Job::FinishDirectory { is_stale: is_open }))
+        } else {
+            self.release(parent)
         }
     }
 
@@ -578,9 +579,10 @@ impl Schedule<'_> {
                     }
                 });
             }
-            let done = match self.running.len() + self.ready.len() > limit {
-                true => self.running.join_next().await,
-                false => self.running.try_join_next(),
+            let done = if self.running.len() + self.ready.len() > limit {
+                self.running.join_next().await
+            } else {
+                self.running.try_join_next()
             };
             match done {
                 Some(Ok(done)) => self.handle(done),

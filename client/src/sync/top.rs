@@ -33,9 +33,10 @@ pub async fn resolve(trees: &Trees) -> Result<Pair> {
     if let Some(target) = &target
         && target.is_directory() != source.is_directory()
     {
-        let (code, is, other) = match target.is_directory() {
-            true => (Code::IsDirectory, "is a directory", "is not"),
-            false => (Code::NotDirectory, "is not a directory", "is"),
+        let (code, is, other) = if target.is_directory() {
+            (Code::IsDirectory, "is a directory", "is not")
+        } else {
+            (Code::NotDirectory, "is not a directory", "is")
         };
         let text = format!(
             "{}: {is}, but {} {other}",

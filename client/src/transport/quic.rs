@@ -208,9 +208,10 @@ impl Transport for Quic {
                 );
                 return Err(Error::new(Code::NotSupported, text));
             }
-            let request = match peer.connection.revision() < Revision::V4 {
-                true => request.slice_ref(on_behalf::split(&request).1),
-                false => request,
+            let request = if peer.connection.revision() < Revision::V4 {
+                request.slice_ref(on_behalf::split(&request).1)
+            } else {
+                request
             };
             let asked = peer.requests.call(request, timeout);
             let answer = peer.while_alive(DataRequest::ping(), asked).await?;

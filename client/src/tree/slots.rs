@@ -52,10 +52,7 @@ impl Slots {
 
     /// Takes the share of an entry with `len` bytes of data, if that is free.
     pub fn try_take(&self, len: u64) -> Option<Slot> {
-        let share = match len <= SMALL_LEN_MAX {
-            true => 1,
-            false => self.per_job as u32,
-        };
+        let share = if len <= SMALL_LEN_MAX { 1 } else { self.per_job as u32 };
         self.free.clone().try_acquire_many_owned(share).ok()
     }
 }

@@ -225,9 +225,10 @@ impl Transfer {
             return Ok(());
         };
         let mut claims = lock(&destinations.cluster);
-        match *claims.entry((parent, name.to_vec())).or_insert(source) == source {
-            true => Ok(()),
-            false => Err(same_destination(shown(to))),
+        if *claims.entry((parent, name.to_vec())).or_insert(source) == source {
+            Ok(())
+        } else {
+            Err(same_destination(shown(to)))
         }
     }
 

@@ -104,9 +104,10 @@ impl Client {
             let name = shown(&snapshot.name);
             tracing::warn!("cannot delete the temporary snapshot {name}: {error}");
         }
-        match shared? {
-            true => Ok(()),
-            false => Err(Error::bug("a file changed within a snapshot")),
+        if shared? {
+            Ok(())
+        } else {
+            Err(Error::bug("a file changed within a snapshot"))
         }
     }
 

@@ -283,9 +283,10 @@ impl Volume {
         let pieces = Box::pin(self.0.file.read_at(offset, len)).await?;
         // After a loss, the file shows older data than this volume has acknowledged.
         self.check()?;
-        match pieces.iter().map(Bytes::len).sum::<usize>() == len {
-            true => Ok(pieces),
-            false => Err(self.truncated()),
+        if pieces.iter().map(Bytes::len).sum::<usize>() == len {
+            Ok(pieces)
+        } else {
+            Err(self.truncated())
         }
     }
 
@@ -354,9 +355,10 @@ impl Volume {
         }
         let (data, end) = self.0.file.data_ranges(range).await?;
         self.check()?;
-        match end > offset {
-            true => Ok(allocation::describe(data, offset..end, limit)),
-            false => Err(self.truncated()),
+        if end > offset {
+            Ok(allocation::describe(data, offset..end, limit))
+        } else {
+            Err(self.truncated())
         }
     }
 

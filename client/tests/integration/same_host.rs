@@ -152,9 +152,10 @@ async fn a_flipped_bit_or_a_short_file_makes_the_reader_take_another_replica() {
         let (fake, client) = cluster().await;
         publish(&client, 3 * MIB + 5).await;
         let disk = [DiskId(1)].into();
-        match short {
-            true => fake.state().faults.short_files = disk,
-            false => fake.state().faults.bad_files = disk,
+        if short {
+            fake.state().faults.short_files = disk
+        } else {
+            fake.state().faults.bad_files = disk
         }
         assert!(read(&client).await.unwrap() == content(3 * MIB + 5));
         assert!(client.same_host_len() > 0, "it was not tried");

@@ -76,23 +76,25 @@ pub(super) async fn fetch_trailer(
         None => source.fetch(index, 0, CELL_LEN).await?.fragment_len,
     };
     let range = fragment_len - fragment_len % CELL_LEN..fragment_len;
-    let bytes = match range.is_empty() {
-        true => Vec::new(),
-        false => fetch_blocks(source, index, range, fragment_len)
+    let bytes = if range.is_empty() {
+        Vec::new()
+    } else {
+        fetch_blocks(source, index, range, fragment_len)
             .await?
-            .concat(),
+            .concat()
     };
     let checked = Trailer::decode(&bytes).and_then(|trailer| {
         let found = (trailer.chunk_len(), trailer.chunk_crc());
         let matches = trailer.scheme() == scheme
             && scheme.fragment_len(trailer.chunk_len()) == fragment_len
             && committed.is_none_or(|committed| committed == found);
-        match matches {
-            true => Ok(trailer),
-            false => Err(Error::new(
+        if matches {
+            Ok(trailer)
+        } else {
+            Err(Error::new(
                 Code::ChecksumMismatch,
                 "the fragment does not match the committed chunk",
-            )),
+            ))
         }
     });
     checked.inspect_err(|_| source.handle_corrupt(index))
@@ -176,10 +178,8 @@ pub async fn rebuild(
     }
     let mut pieces = Vec::new();
     for stripes in windows(offset / CELL_LEN..end / CELL_LEN) {
-        let wanted = |other| match other == index || !scheme.is_data(index) {
-            true => stripes.clone(),
-            false => 0..0,
-        };
+        let wanted =
+            |other| if other == index || !scheme.is_data(index) { stripes.clone() } else { 0..0 };
         let mut window = Window::new(trailer, stripes.clone(), wanted, |other| {
             source.is_suspect(other)
         });

@@ -189,9 +189,10 @@ async fn any_m_lost_fragments_are_decoded_and_one_more_is_an_error() {
         let scheme = disks.scheme();
         for lost in 0..1u32 << scheme.fragments() {
             disks.lose(lost);
-            let expected = match lost.count_ones() as usize <= scheme.parity() {
-                true => Ok(()),
-                false => Err(Code::ChunkMissing),
+            let expected = if lost.count_ones() as usize <= scheme.parity() {
+                Ok(())
+            } else {
+                Err(Code::ChunkMissing)
             };
             assert_eq!(disks.check_read_all().await, expected, "{scheme} {lost:b}");
         }

@@ -91,10 +91,7 @@ impl Trailer {
         }
         let to_crc = |bytes: &[u8; 4]| Crc(u32::from_le_bytes(*bytes));
         let trailer = Trailer::new(scheme, len, blocks.iter().map(to_crc).collect());
-        match trailer.chunk_crc == to_crc(crc) {
-            true => Ok(trailer),
-            false => Err(damaged()),
-        }
+        if trailer.chunk_crc == to_crc(crc) { Ok(trailer) } else { Err(damaged()) }
     }
 
     /// Checks a cell of a data fragment: the chunk's bytes must have their original CRC, and any padding must be zero.

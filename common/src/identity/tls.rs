@@ -216,12 +216,13 @@ impl Dialler {
             cluster, anchor, ..
         } = &self.checker;
         let found = verify(anchor, *cluster, certificate, KeyUsage::server_auth(), now)?;
-        match found == self.expected {
-            true => Ok(()),
-            false => Err(Refusal::OtherPeer {
+        if found == self.expected {
+            Ok(())
+        } else {
+            Err(Refusal::OtherPeer {
                 expected: self.expected.clone(),
                 found,
-            }),
+            })
         }
     }
 }

@@ -62,9 +62,10 @@ impl Validity {
     /// `expires in 3 days` or `expired 2 hours ago`.
     pub fn describe(self, now: Nanos) -> String {
         let distance = text_of(Duration::from_nanos(self.expires_at.0.abs_diff(now.0)));
-        match now > self.expires_at {
-            true => format!("expired {distance} ago"),
-            false => format!("expires in {distance}"),
+        if now > self.expires_at {
+            format!("expired {distance} ago")
+        } else {
+            format!("expires in {distance}")
         }
     }
 

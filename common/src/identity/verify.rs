@@ -55,9 +55,10 @@ pub enum Refusal {
 }
 
 fn role_hint(expected: &PeerName, found: &PeerName) -> String {
-    match expected.role == found.role {
-        true => String::new(),
-        false => format!(" (wrong role: {} instead of {})", found.role, expected.role),
+    if expected.role == found.role {
+        String::new()
+    } else {
+        format!(" (wrong role: {} instead of {})", found.role, expected.role)
     }
 }
 

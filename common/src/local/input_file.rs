@@ -30,9 +30,12 @@ pub struct InputFile {
 /// file's purpose.
 pub fn read(path: &Path) -> Result<InputFile> {
     // Check first: opening a device may have side effects, and a socket cannot be opened.
-    let found = std::fs::metadata(path).map_err(|error| match super::encryption::is_locked(path) {
-        true => Error::other("its directory is encrypted and locked"),
-        false => error,
+    let found = std::fs::metadata(path).map_err(|error| {
+        if super::encryption::is_locked(path) {
+            Error::other("its directory is encrypted and locked")
+        } else {
+            error
+        }
     });
     check_type(found?.file_type())?;
     // The open must not block if the file has since been replaced by a pipe.
@@ -56,10 +59,7 @@ fn check_type(found: FileType) -> Result<()> {
         found if found.is_socket() => "a socket",
         _ => "a device",
     };
-    let kind = match found.is_dir() {
-        true => ErrorKind::IsADirectory,
-        false => ErrorKind::InvalidInput,
-    };
+    let kind = if found.is_dir() { ErrorKind::IsADirectory } else { ErrorKind::InvalidInput };
     Err(Error::new(
         kind,
         format!("it is {what}, not a regular file"),
@@ -98,10 +98,7 @@ pub fn decode(bytes: &[u8]) -> Result<String> {
             Error::new(ErrorKind::InvalidData, text)
         })?,
     };
-    Ok(match text.contains('\n') {
-        true => text,
-        false => text.replace('\r', "\n"),
-    })
+    Ok(if text.contains('\n') { text } else { text.replace('\r', "\n") })
 }
 
 fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String> {

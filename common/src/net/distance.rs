@@ -56,9 +56,10 @@ impl Default for LargeWindows {
 impl LargeWindows {
     /// A permit, if a connection with this first id asks for large windows and the budget allows them.
     pub(super) fn grant(&self, first_id: &[u8]) -> Option<OwnedSemaphorePermit> {
-        match first_id.starts_with(&REQUEST) {
-            true => Arc::clone(&self.0).try_acquire_owned().ok(),
-            false => None,
+        if first_id.starts_with(&REQUEST) {
+            Arc::clone(&self.0).try_acquire_owned().ok()
+        } else {
+            None
         }
     }
 }

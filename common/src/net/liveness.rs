@@ -192,10 +192,7 @@ impl Peer {
             };
             let asked = async {
                 let _for_all = self.asking.liveness_check.lock().await;
-                match lives() {
-                    true => None,
-                    false => self.ask(ping, gone_after).await,
-                }
+                if lives() { None } else { self.ask(ping, gone_after).await }
             };
             let gone = tokio::select! {
                 gone = came => gone,

@@ -80,18 +80,20 @@ pub enum LinkProfile {
 impl LinkProfile {
     /// The profile for a peer at `address`: loopback when it is this machine, else Ethernet.
     pub fn of(address: SocketAddr) -> LinkProfile {
-        match route::is_local(address.ip()) {
-            true => LinkProfile::Loopback,
-            false => LinkProfile::Ethernet,
+        if route::is_local(address.ip()) {
+            LinkProfile::Loopback
+        } else {
+            LinkProfile::Ethernet
         }
     }
 
     /// The profile of an incoming connection: loopback if its source and destination address are the same.
     pub fn of_incoming(remote: IpAddr, local: Option<IpAddr>) -> LinkProfile {
         let remote = remote.to_canonical();
-        match remote.is_loopback() || local.map(|ip| ip.to_canonical()) == Some(remote) {
-            true => LinkProfile::Loopback,
-            false => LinkProfile::Ethernet,
+        if remote.is_loopback() || local.map(|ip| ip.to_canonical()) == Some(remote) {
+            LinkProfile::Loopback
+        } else {
+            LinkProfile::Ethernet
         }
     }
 

@@ -166,9 +166,10 @@ impl Ownership {
     #[must_use]
     pub fn child(self, caller: &Caller, kind: FileKind, mode: u16) -> Ownership {
         let inherits = self.mode & SET_GID != 0;
-        let gid = match inherits || caller.has_claim(Claim::HdfsRules) {
-            true => self.gid,
-            false => caller.gids.first().copied().unwrap_or(NO_GROUP),
+        let gid = if inherits || caller.has_claim(Claim::HdfsRules) {
+            self.gid
+        } else {
+            caller.gids.first().copied().unwrap_or(NO_GROUP)
         };
         let mut mode = mode & 0o7777;
         if inherits && kind == FileKind::Directory {
@@ -198,9 +199,10 @@ impl Ownership {
 
     /// The mode after chmod(2).
     pub fn mode_set_to(self, caller: &Caller, mode: u16) -> u16 {
-        match acts_for(caller, self.gid) {
-            true => mode & 0o7777,
-            false => mode & 0o7777 & !SET_GID,
+        if acts_for(caller, self.gid) {
+            mode & 0o7777
+        } else {
+            mode & 0o7777 & !SET_GID
         }
     }
 
@@ -212,9 +214,10 @@ impl Ownership {
     /// The mode of a program that someone may have changed, which no longer runs with its owner's rights. Without group
     /// execution the set-group-id bit grants nothing, and stays for members of the group.
     pub fn mode_without_privileges(self, caller: &Caller) -> u16 {
-        match self.mode & GROUP_EXECUTES != 0 || !acts_for(caller, self.gid) {
-            true => self.mode & !(SET_UID | SET_GID),
-            false => self.mode & !SET_UID,
+        if self.mode & GROUP_EXECUTES != 0 || !acts_for(caller, self.gid) {
+            self.mode & !(SET_UID | SET_GID)
+        } else {
+            self.mode & !SET_UID
         }
     }
 

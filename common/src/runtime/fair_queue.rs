@@ -164,10 +164,7 @@ impl FairQueue {
             if state.try_grant(client, cost) {
                 return Ok(self.permit(client, cost, None));
             }
-            let queued = match wait.is_zero() {
-                true => None,
-                false => state.enqueue(client, cost),
-            };
+            let queued = if wait.is_zero() { None } else { state.enqueue(client, cost) };
             queued.ok_or_else(|| self.refuse(client))?
         };
         let permit = self.permit(client, cost, Some(ticket));

@@ -50,11 +50,12 @@ pub fn init_from(json: bool, usual: LevelFilter) {
     // openraft logs an error at each read barrier while a member is down. The metaserver logs fatal errors itself.
     let quiet = format!("{usual},openraft=off,{S3S_OFF}");
     let named = std::env::var(LOG_VARIABLE).unwrap_or_default();
-    let asked = match named.is_empty() {
-        true => Ok(EnvFilter::new(&quiet)),
-        false => EnvFilter::builder()
+    let asked = if named.is_empty() {
+        Ok(EnvFilter::new(&quiet))
+    } else {
+        EnvFilter::builder()
             .with_default_directive(usual.into())
-            .parse(format!("{S3S_OFF},{named}")),
+            .parse(format!("{S3S_OFF},{named}"))
     };
     let (filter, problem) = match asked {
         Ok(filter) => (filter, None),
@@ -66,10 +67,7 @@ pub fn init_from(json: bool, usual: LevelFilter) {
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(!json && std::io::stderr().is_terminal());
-    let started = match json {
-        true => logger.json().try_init(),
-        false => logger.try_init(),
-    };
+    let started = if json { logger.json().try_init() } else { logger.try_init() };
     if started.is_err() {
         return;
     }

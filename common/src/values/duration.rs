@@ -155,10 +155,7 @@ impl CalendarDuration {
         });
         let Ok(span) = text.parse::<Span>() else {
             let is_duration = parse_terms(&unsigned.replace(',', ".")).is_ok();
-            return Err(match has_decimal_comma && is_duration {
-                true => ambiguous_comma(),
-                false => problem,
-            });
+            return Err(if has_decimal_comma && is_duration { ambiguous_comma() } else { problem });
         };
         let value = CalendarDuration::of_span(span.abs());
         let note = value.fixed().filter(|_| has_decimal_comma).map(|fixed| {

@@ -101,10 +101,7 @@ fn ungrouped(number: &str, power: u32) -> Result<String, Problem> {
     if could_be_fraction && (power > 0 || !is_grouped) {
         return Err(ambiguous_comma());
     }
-    Ok(match is_grouped {
-        true => groups.concat() + fraction,
-        false => number.to_owned(),
-    })
+    Ok(if is_grouped { groups.concat() + fraction } else { number.to_owned() })
 }
 
 /// Prints bytes in powers of 1,024, rounded as `ls -h` shows them: `999`, `1.2K`, `64M`.

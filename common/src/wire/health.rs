@@ -21,10 +21,7 @@ impl Shortfall {
     /// Classifies the PGs of a pool.
     pub fn of(pool: &Pool, counts: &PgCounts) -> Shortfall {
         // A pool that is not in use has no chunks that could lack a replica.
-        let wanted = match pool.in_use {
-            true => pool.redundancy.copies(),
-            false => 0,
-        };
+        let wanted = if pool.in_use { pool.redundancy.copies() } else { 0 };
         let mut lacking = counts.copies.into_iter().take(wanted);
         Shortfall {
             unavailable: lacking.next().unwrap_or(0),

@@ -72,11 +72,12 @@ pub fn authenticate(shared: &Shared, headers: &HeaderMap) -> Reply<Principal> {
 fn check_not_revoked(shared: &Shared, user: &Principal) -> Reply<()> {
     let accounts = shared.observer.accounts();
     let until = accounts.and_then(|accounts| accounts.revocations.get(Role::User, &user.name));
-    match until.is_some_and(|until| user.issued <= until) {
-        true => Err(Refusal::log_in(
+    if until.is_some_and(|until| user.issued <= until) {
+        Err(Refusal::log_in(
             "the certificate with which you logged in was revoked",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

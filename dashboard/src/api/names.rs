@@ -33,10 +33,11 @@ fn display(bytes: &[u8]) -> String {
 pub fn encode(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for byte in bytes {
-        match byte.is_ascii_alphanumeric() || b"/-._~".contains(byte) {
-            true => text.push(char::from(*byte)),
+        if byte.is_ascii_alphanumeric() || b"/-._~".contains(byte) {
+            text.push(char::from(*byte))
+        } else {
             // Writing to a String cannot fail.
-            false => write!(text, "%{byte:02X}").unwrap_or_default(),
+            write!(text, "%{byte:02X}").unwrap_or_default()
         }
     }
     text

@@ -89,11 +89,10 @@ impl DiskBudget {
         let share = self.share();
         let spent = if self.running > 0 { seconds } else { 0.0 };
         let debt_max = REST_SECONDS_MAX * self.crowding() * share;
-        self.balance = match share > UNLIMITED_SHARE {
-            true => 0.0,
-            false => {
-                (self.balance + seconds * share - spent).clamp(-debt_max, CREDIT_SECONDS * share)
-            }
+        self.balance = if share > UNLIMITED_SHARE {
+            0.0
+        } else {
+            (self.balance + seconds * share - spent).clamp(-debt_max, CREDIT_SECONDS * share)
         };
         if now >= self.reserved_until {
             self.reserved = 0;

@@ -246,15 +246,16 @@ impl Recovery<'_> {
                     |error| error.text,
                 );
                 let path = path.display();
-                match len > BATCHES_AT {
+                if len > BATCHES_AT {
                     // The writer syncs the header before the first batch, so a crash cannot explain this damage.
-                    true => tracing::error!(
+                    tracing::error!(
                         "cannot read {path}: {why}; its small chunks that are not in the index stay missing from this \
                  disk until a client reads them; if the disk has errors (dmesg), replace it with an empty one, \
                  which is backfilled with all of them"
-                    ),
+                    )
+                } else {
                     // Expected after a crash during the segment's creation.
-                    false => tracing::warn!("{path} holds no data yet: {why}"),
+                    tracing::warn!("{path} holds no data yet: {why}")
                 }
                 // The header may be readable at the next start. Leave the segment unindexed, so that recovery
                 // retries it and compaction does not remove it.

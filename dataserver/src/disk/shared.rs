@@ -135,9 +135,10 @@ impl Shared {
 
     /// `ChunkUsed` if the disk has the chunk in any state but open.
     pub fn check_unused(&self, name: ChunkName) -> Result<()> {
-        match self.index.contains(name)? || self.quarantine.reason(name).is_some() {
-            true => Err(self.used(name)),
-            false => Ok(()),
+        if self.index.contains(name)? || self.quarantine.reason(name).is_some() {
+            Err(self.used(name))
+        } else {
+            Ok(())
         }
     }
 

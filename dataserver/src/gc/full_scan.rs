@@ -24,13 +24,14 @@ pub(super) async fn advance(
             Step::Wait => break,
             Step::Begin => {
                 let map = context.node.membership.map();
-                let groups = match map.epoch == Epoch::ZERO {
-                    true => None,
-                    false => Some(
+                let groups = if map.epoch == Epoch::ZERO {
+                    None
+                } else {
+                    Some(
                         context
                             .blocking(move |disk| stored_groups(&disk, &map))
                             .await?,
-                    ),
+                    )
                 };
                 schedule.handle_groups(groups, Instant::now());
             }

@@ -206,9 +206,10 @@ impl TransferTurn {
     /// `Overloaded` if no slots become free in time.
     pub async fn take(&mut self) -> Result<()> {
         if let (Some((queue, client)), None) = (&self.queue, &self.permit) {
-            self.permit = Some(match self.is_admitted {
-                true => queue.resume(*client, self.cost),
-                false => queue.admit(*client, self.cost, STREAM_WAIT).await?,
+            self.permit = Some(if self.is_admitted {
+                queue.resume(*client, self.cost)
+            } else {
+                queue.admit(*client, self.cost, STREAM_WAIT).await?
             });
             self.is_admitted = true;
         }

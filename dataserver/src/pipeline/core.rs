@@ -256,9 +256,10 @@ impl Core {
             self.pending.len() <= FLUSHES_MAX as usize + 1,
             "the pending syncs are bounded"
         );
-        match tail {
-            true => vec![Action::Sync(point)],
-            false => vec![Action::Forward(point), Action::Sync(point)],
+        if tail {
+            vec![Action::Sync(point)]
+        } else {
+            vec![Action::Forward(point), Action::Sync(point)]
         }
     }
 

@@ -397,45 +397,47 @@ impl Owner<'_> {
             }
             let takes_frames = self.core.takes_frames() && !self.next_broken;
             // A member that stops accepting data should soon send its reason or close its stream.
-            let silence_max = match self.core.is_waiting() || self.next_broken {
-                true => SYNC_WAIT,
-                false => STREAM_SILENCE_MAX,
+            let silence_max = if self.core.is_waiting() || self.next_broken {
+                SYNC_WAIT
+            } else {
+                STREAM_SILENCE_MAX
             };
             let actions = tokio::select! {
-                biased;
-                Some(result) = done.recv() => match result {
-                    Ok(()) => {
-                        let standing = self.standing();
-                        self.core.handle_durable(&standing)
-                    }
-                    Err(error) => self.core.handle_failure(error),
-                },
-                Some(reply) = replies.recv() => match reply {
-                    Ok(reply) => {
-                        let standing = self.standing();
-                        self.core.handle_reply(reply, &standing)
-                    }
-                    Err(error) => self.core.handle_next_lost(error),
-                },
-                arrival = arrivals.recv(), if takes_frames => match arrival {
-                    Some(Ok(arrival)) => self.take_arrival(arrival).await,
-                    Some(Err(error)) => self.core.handle_failure(error),
-                    // The writer abandoned the chunk. It ends at its last flush, here and downstream.
-                    None => return,
-                },
-                () = tokio::time::sleep(PAUSED_AFTER), if takes_frames && self.turn.is_held() => {
-                    self.turn.release();
-                    Vec::new()
-                }
-                () = tokio::time::sleep(PAUSED_AFTER), if self.should_make_way() => {
-                    let text = "closed an idle chunk, because many chunks are being written";
-                    self.core.handle_failure(Error::new(Code::Overloaded, text))
-                }
-                () = tokio::time::sleep(silence_max) => match self.next_broken {
-                    true => self.give_up(Stalled::Next),
-                    false => self.core.handle_silence(silence_max),
-                },
-            };
+                            biased;
+                            Some(result) = done.recv() => match result {
+                                Ok(()) => {
+                                    let standing = self.standing();
+                                    self.core.handle_durable(&standing)
+                                }
+                                Err(error) => self.core.handle_failure(error),
+                            },
+                            Some(reply) = replies.recv() => match reply {
+                                Ok(reply) => {
+                                    let standing = self.standing();
+                                    self.core.handle_reply(reply, &standing)
+                                }
+                                Err(error) => self.core.handle_next_lost(error),
+                            },
+                            arrival = arrivals.recv(), if takes_frames => match arrival {
+                                Some(Ok(arrival)) => self.take_arrival(arrival).await,
+                                Some(Err(error)) => self.core.handle_failure(error),
+                                // The writer abandoned the chunk. It ends at its last flush, here and downstream.
+                                None => return,
+                            },
+                            () = tokio::time::sleep(PAUSED_AFTER), if takes_frames && self.turn.is_held() => {
+                                self.turn.release();
+                                Vec::new()
+                            }
+                            () = tokio::time::sleep(PAUSED_AFTER), if self.should_make_way() => {
+                                let text = "closed an idle chunk, because many chunks are being written";
+                                self.core.handle_failure(Error::new(Code::Overloaded, text))
+                            }
+                            () = tokio::time::sleep(silence_max) => if self.next_broken {
+            self.give_up(Stalled::Next)
+            } else {
+            self.core.handle_silence(silence_max)
+            },
+                        };
             for action in actions {
                 self.carry_out(action).await;
             }
@@ -537,10 +539,7 @@ impl Owner<'_> {
                 }
             }
             Action::Forward(SyncPoint { len, crc, seal }) => {
-                let head = match seal {
-                    true => Head::Seal { len, crc },
-                    false => Head::Flush { len, crc },
-                };
+                let head = if seal { Head::Seal { len, crc } } else { Head::Flush { len, crc } };
                 let bytes = Bytes::copy_from_slice(&head.encode());
                 self.pass_on(vec![bytes]).await;
             }

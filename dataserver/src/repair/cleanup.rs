@@ -103,10 +103,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
     loop {
         let mut outcome = Ok(());
         let map = Arc::clone(&changes.borrow_and_update());
-        let groups = match disk.is_held() {
-            true => Ok(Vec::new()),
-            false => groups(&map, disk.clone()).await,
-        };
+        let groups = if disk.is_held() { Ok(Vec::new()) } else { groups(&map, disk.clone()).await };
         rest.retain(|group, (row, until)| {
             let same = cleanup_permit(&map, *group, id) == Some(&*row);
             same && *until > Instant::now()

@@ -61,9 +61,10 @@ impl RepairThrottle {
 
     /// The pace of repair at this moment.
     pub fn current(&self) -> Pace {
-        match self.has_clients() {
-            true => Pace::BytesPerSecond(lock(&self.0).bytes_per_second),
-            false => Pace::OnDemand,
+        if self.has_clients() {
+            Pace::BytesPerSecond(lock(&self.0).bytes_per_second)
+        } else {
+            Pace::OnDemand
         }
     }
 

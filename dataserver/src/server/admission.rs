@@ -96,9 +96,10 @@ impl Rules {
         let mut notices = node.notices.subscribe();
         loop {
             node.notices.set_level(self.level);
-            let applied = match self.is_confirmed(node, &mut notices).await {
-                true => Ok(false),
-                false => self.apply(metaservers.call(self.request(), ANSWER_WAIT).await),
+            let applied = if self.is_confirmed(node, &mut notices).await {
+                Ok(false)
+            } else {
+                self.apply(metaservers.call(self.request(), ANSWER_WAIT).await)
             };
             worker.record(applied.as_ref().map(drop));
             let changes = self.changes.filter(|_| applied.is_ok());

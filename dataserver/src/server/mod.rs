@@ -460,10 +460,7 @@ async fn refused(
             Err(error) => return Err(error),
         }
     }
-    match accepted.is_empty() {
-        true => Err(why),
-        false => Ok(refused),
-    }
+    if accepted.is_empty() { Err(why) } else { Ok(refused) }
 }
 
 async fn register(metaservers: &Metaservers, registration: Registration) -> Result<Registered> {

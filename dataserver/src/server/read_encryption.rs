@@ -31,11 +31,12 @@ impl Follower {
     ) {
         if let Some(changes) = changes {
             let is_known = self.confirmed.is_some_and(|(known, _)| known == changes);
-            let fetched = match is_known {
-                true => Ok(()),
-                false => fetch(metaservers)
+            let fetched = if is_known {
+                Ok(())
+            } else {
+                fetch(metaservers)
                     .await
-                    .map(|on| node.tcp.set_encrypted(on)),
+                    .map(|on| node.tcp.set_encrypted(on))
             };
             match fetched {
                 Ok(()) => self.confirmed = Some((changes, Instant::now())),

@@ -93,12 +93,13 @@ impl Service {
 
     pub(crate) fn reserve(&self, kind: &str, id: &str) -> Result<Reservation<'_>> {
         let name = format!("{kind} '{}'", id.escape_debug());
-        match lock(&self.busy).insert(name.clone()) {
-            true => Ok(Reservation(self, name)),
-            false => Err(Failure(
+        if lock(&self.busy).insert(name.clone()) {
+            Ok(Reservation(self, name))
+        } else {
+            Err(Failure(
                 Code::Aborted,
                 format!("another operation on {name} is in progress"),
-            )),
+            ))
         }
     }
 }

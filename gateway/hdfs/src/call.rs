@@ -41,9 +41,10 @@ impl Call {
     /// Returns the name of an owner, or its number. The caller's own files carry the name that the caller has for
     /// itself, because MapReduce and YARN refuse a staging directory of any other owner.
     pub fn user_name(&self, uid: Uid) -> String {
-        match uid == self.caller.uid {
-            true => self.user.to_string(),
-            false => self.gateway.users.directory().user_name(uid),
+        if uid == self.caller.uid {
+            self.user.to_string()
+        } else {
+            self.gateway.users.directory().user_name(uid)
         }
     }
 
@@ -54,9 +55,10 @@ impl Call {
 
     /// The inverse of [`Call::user_name`].
     pub async fn uid_of(&self, name: &str) -> Result<Uid> {
-        match name == &*self.user {
-            true => Ok(self.caller.uid),
-            false => self.gateway.users.uid_of(name).await,
+        if name == &*self.user {
+            Ok(self.caller.uid)
+        } else {
+            self.gateway.users.uid_of(name).await
         }
     }
 

@@ -76,9 +76,10 @@ impl Listener {
         match listen {
             Listen::Tcp(address) => {
                 let (listener, bound) = tcp::bind(*address)?;
-                let per_address_max = match bound.ip().is_loopback() {
-                    true => CONNECTIONS_MAX,
-                    false => CONNECTIONS_PER_ADDRESS_MAX,
+                let per_address_max = if bound.ip().is_loopback() {
+                    CONNECTIONS_MAX
+                } else {
+                    CONNECTIONS_PER_ADDRESS_MAX
                 };
                 let acceptor = Acceptor::new(listener, CONNECTIONS_MAX, per_address_max);
                 Ok((Listener::Tcp(acceptor), Listen::Tcp(bound)))

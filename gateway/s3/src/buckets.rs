@@ -79,9 +79,10 @@ pub(crate) async fn list_buckets(
     };
     let prefix = input.prefix.as_deref().unwrap_or_default();
     let region = input.bucket_region.as_deref();
-    let mut buckets = match region.is_none_or(|region| region == context.region()) {
-        true => scan(context, prefix, input.continuation_token, limit + 1).await?,
-        false => Vec::new(),
+    let mut buckets = if region.is_none_or(|region| region == context.region()) {
+        scan(context, prefix, input.continuation_token, limit + 1).await?
+    } else {
+        Vec::new()
     };
     let is_truncated = buckets.len() > limit;
     buckets.truncate(limit);

@@ -136,10 +136,7 @@ impl InFlight {
     fn next(&self, backlog: &Backlog) -> Next {
         let urgent = self.0.iter().filter(|entry| entry.is_urgent).count();
         // The next lone mutation will wait for every entry in flight.
-        let most = match backlog.is_contended() {
-            true => 1,
-            false => IN_FLIGHT_MAX,
-        };
+        let most = if backlog.is_contended() { 1 } else { IN_FLIGHT_MAX };
         if backlog.is_urgent() && urgent == 0 {
             Next::Urgent
         } else if backlog.count() > 0 && self.0.len() - urgent < most {
@@ -487,9 +484,10 @@ mod tests {
                     *output = Some(value);
                 }
             }
-            match outputs.iter().all(Option::is_some) {
-                true => std::task::Poll::Ready(()),
-                false => std::task::Poll::Pending,
+            if outputs.iter().all(Option::is_some) {
+                std::task::Poll::Ready(())
+            } else {
+                std::task::Poll::Pending
             }
         })
         .await;

@@ -74,10 +74,7 @@ impl State {
 
 /// The time that is allowed for one sync of this length.
 fn allowed(sync: Duration) -> Duration {
-    match sync < NEGLIGIBLE {
-        true => Duration::ZERO,
-        false => sync.min(ALLOWED_MAX),
-    }
+    if sync < NEGLIGIBLE { Duration::ZERO } else { sync.min(ALLOWED_MAX) }
 }
 
 impl SyncTimes {

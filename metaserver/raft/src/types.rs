@@ -39,9 +39,10 @@ pub fn end_process(dir: &Path) -> Fatal {
     Arc::new(move |error| {
         let message = exit_message(&dir, error);
         // Print the reason even if error logging is disabled.
-        match tracing::enabled!(tracing::Level::ERROR) {
-            true => tracing::error!("{message}"),
-            false => note!("{message}"),
+        if tracing::enabled!(tracing::Level::ERROR) {
+            tracing::error!("{message}")
+        } else {
+            note!("{message}")
         }
         std::process::abort();
     })

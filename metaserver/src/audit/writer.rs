@@ -50,10 +50,11 @@ impl Writer {
     ) -> io::Result<Writer> {
         let path = std::path::absolute(path)?;
         std::fs::create_dir_all(path.parent().unwrap_or(&path))?;
-        let (progress, saved) = match ProgressFile::exists(&path) {
+        let (progress, saved) = if ProgressFile::exists(&path) {
             // A power cut can damage the start of a log, which must not keep the metaserver from starting.
-            true => ProgressFile::open(&path, cluster)?,
-            false => LogFile::check(&path).and_then(|()| ProgressFile::open(&path, cluster))?,
+            ProgressFile::open(&path, cluster)?
+        } else {
+            LogFile::check(&path).and_then(|()| ProgressFile::open(&path, cluster))?
         };
         let file = LogFile::open(&path)?;
         let in_file = match saved {

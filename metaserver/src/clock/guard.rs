@@ -66,9 +66,10 @@ impl Poll {
     /// every certificate look invalid, so silence never confirms a step.
     fn wait(&self) -> Option<Duration> {
         let has_times = !self.metaservers.is_empty() || !self.dataservers.is_empty();
-        match has_times || self.asked == 0 {
-            true => Some(CONFIRMED_FOR),
-            false => (self.reached > 0).then_some(UNCONFIRMED_FOR),
+        if has_times || self.asked == 0 {
+            Some(CONFIRMED_FOR)
+        } else {
+            (self.reached > 0).then_some(UNCONFIRMED_FOR)
         }
     }
 
@@ -125,9 +126,10 @@ impl Guard {
 
     /// The cluster's time.
     pub fn now(&self, reading: Reading) -> Nanos {
-        match self.agrees_with(reading.origin()) {
-            true => reading.wall,
-            false => reading.time_of(self.origin),
+        if self.agrees_with(reading.origin()) {
+            reading.wall
+        } else {
+            reading.time_of(self.origin)
         }
     }
 
@@ -160,9 +162,10 @@ impl Guard {
         while self.steps.front().is_some_and(is_old) {
             self.steps.pop_front();
         }
-        let every = match agrees && self.votes.is_empty() && !self.is_in_doubt() {
-            true => POLL_EVERY,
-            false => POLL_UNSETTLED_EVERY,
+        let every = if agrees && self.votes.is_empty() && !self.is_in_doubt() {
+            POLL_EVERY
+        } else {
+            POLL_UNSETTLED_EVERY
         };
         self.polled_at
             .is_none_or(|at| at + every <= reading.elapsed)

@@ -145,9 +145,10 @@ fn fragment_copies(scheme: Scheme, row: &Row, up: impl Fn(DiskId) -> bool) -> us
             None => {}
         }
     }
-    match on_members >= scheme.data() {
-        true => on_members + on_holders + 1 - scheme.data(),
-        false => 0,
+    if on_members >= scheme.data() {
+        on_members + on_holders + 1 - scheme.data()
+    } else {
+        0
     }
 }
 

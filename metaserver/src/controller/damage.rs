@@ -48,9 +48,10 @@ impl Damage {
         for (&(pool, chunk), bad) in &self.named {
             // The pool may have been removed.
             if let Ok((_, row)) = map.locate(pool, chunk) {
-                match depends_on(pool, row, &|disk| bad.contains(&disk)) {
-                    true => found.chunks += 1,
-                    false => found.may_be_more |= is_doubtful(pool, row, bad),
+                if depends_on(pool, row, &|disk| bad.contains(&disk)) {
+                    found.chunks += 1
+                } else {
+                    found.may_be_more |= is_doubtful(pool, row, bad)
                 }
             }
         }

@@ -220,13 +220,14 @@ impl Machines {
             ),
         };
         let named = listed("metaserver", &lost);
-        let text = match lost.len() == voters.len() {
-            true => format!(
+        let text = if lost.len() == voters.len() {
+            format!(
                 "only {named} can serve {what}, so the loss of one machine would end it: {remedy}"
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "the loss of one machine, that of {named}, would leave {what} without a quorum: {remedy}"
-            ),
+            )
         };
         Some(Fault { kind, text })
     }

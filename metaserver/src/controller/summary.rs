@@ -109,9 +109,10 @@ impl MapSummary {
             for pg in &changes.groups[id] {
                 let row = row_of(map, *id, *pg);
                 // Hashing would have to be repeated for each dataserver that joins a new cluster.
-                let target = match row.members.is_empty() && !pool.exceptions.contains_key(&pg.0) {
-                    true => Vec::new(),
-                    false => self.tracker.target(&placer, *id, *pg),
+                let target = if row.members.is_empty() && !pool.exceptions.contains_key(&pg.0) {
+                    Vec::new()
+                } else {
+                    self.tracker.target(&placer, *id, *pg)
                 };
                 let up = |disk| !self.unreadable.contains(&disk);
                 let part = Part::new(

@@ -162,10 +162,7 @@ impl FrameReader {
 
     /// The next payload, or `None` if the file ends before another frame begins.
     pub fn next_frame(&mut self) -> Result<Option<Vec<u8>>> {
-        match self.is_at_end()? {
-            true => Ok(None),
-            false => self.frame().map(Some),
-        }
+        if self.is_at_end()? { Ok(None) } else { self.frame().map(Some) }
     }
 
     pub fn is_at_end(&mut self) -> Result<bool> {
@@ -223,9 +220,10 @@ impl FrameReader {
     fn fill(&mut self, bytes: &mut [u8]) -> Result<()> {
         if let Err(error) = self.file.read_exact(bytes) {
             self.is_cut_off = error.kind() == io::ErrorKind::UnexpectedEof;
-            return Err(match self.is_cut_off() {
-                true => self.damaged("it is incomplete"),
-                false => failed("read", &self.path, error),
+            return Err(if self.is_cut_off() {
+                self.damaged("it is incomplete")
+            } else {
+                failed("read", &self.path, error)
             });
         }
         self.offset += bytes.len() as u64;

@@ -66,9 +66,10 @@ pub fn fragmented(state: &dyn KvRead, after: InodeId, max: usize) -> Result<Vec<
     let mut files = Vec::new();
     try_scan(state, Family::System, &from, to.as_deref(), |key, _| {
         files.push(keys::parse_fragmented(key)?);
-        Ok(match files.len() < max {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        Ok(if files.len() < max {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         })
     })?;
     Ok(files)

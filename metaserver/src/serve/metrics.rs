@@ -40,9 +40,10 @@ impl Source for Metaserver {
             let leads = service.check_leading().is_ok();
             let mut out = samples.series();
             let mut out = out.with("server", self.server);
-            match service.is_first() {
-                true => collect_own(service, leads, &mut out),
-                false => collect_shard(service, leads, &mut out.with("shard", service.shard())),
+            if service.is_first() {
+                collect_own(service, leads, &mut out)
+            } else {
+                collect_shard(service, leads, &mut out.with("shard", service.shard()))
             }
             if leads {
                 let collecting = Box::pin(collect_as_leader(&self.service, &mut samples));

@@ -43,9 +43,10 @@ impl ShardService {
         let unsearched = restore.unsearched(&self.map().topology);
         let health = self.health();
         let may_run = |disk: &DiskId| health.liveness(*disk) != DiskLiveness::Down;
-        let wait = match unsearched.is_empty() {
-            true => self.settings.down_after,
-            false => self.settings.down_after.max(RECONNECT_WITHIN),
+        let wait = if unsearched.is_empty() {
+            self.settings.down_after
+        } else {
+            self.settings.down_after.max(RECONNECT_WITHIN)
         };
         restore.held
             && (health.listens_for(Instant::now()) < wait || unsearched.iter().any(may_run))

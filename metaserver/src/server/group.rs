@@ -47,9 +47,10 @@ pub(super) struct Replica {
 impl Replica {
     /// Opens the state, and refuses that of another cluster or of a newer release.
     pub(super) fn open_state(&self, setup: &Setup, alarm: &Arc<Alarm>) -> Result<Arc<dyn Kv>> {
-        let resources = match setup.config.has_default_cache() {
-            true => setup.store.clone(),
-            false => Resources::new(setup.config.store_sizes()),
+        let resources = if setup.config.has_default_cache() {
+            setup.store.clone()
+        } else {
+            Resources::new(setup.config.store_sizes())
         };
         let rocks = Rocks::open_with(&self.dir.join("state"), &resources)?;
         let alarm = Arc::clone(alarm);

@@ -158,9 +158,10 @@ impl Recovery<'_> {
             },
             pace: &mut |len| {
                 left = left.saturating_sub(len);
-                match left == 0 || self.stop.is_stopped() {
-                    true => ControlFlow::Break(()),
-                    false => ControlFlow::Continue(()),
+                if left == 0 || self.stop.is_stopped() {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
                 }
             },
         };

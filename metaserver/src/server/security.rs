@@ -31,9 +31,10 @@ pub(super) async fn check(setup: &Setup, endpoint: &Endpoint, state: &dyn KvRead
         .iter()
         .try_for_each(|path| check_encrypted(path));
     let is_new = map_state::epoch(state)? == Epoch::ZERO;
-    let is_required = match is_new && encrypted.is_err() {
-        true => ask_members(setup, endpoint).await,
-        false => accounts::is_on(state, Switch::RequireEncryption)?,
+    let is_required = if is_new && encrypted.is_err() {
+        ask_members(setup, endpoint).await
+    } else {
+        accounts::is_on(state, Switch::RequireEncryption)?
     };
     if is_required { encrypted } else { Ok(()) }
 }

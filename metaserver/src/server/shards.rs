@@ -213,10 +213,7 @@ impl Hosted {
     /// Tries until the replica runs. Returns `None` if it is to stop first.
     async fn start(&self) -> Option<Group> {
         let mut standby = Standby::of_shard(self.reason.clone());
-        let mut cause = match self.hosting.verifies_all {
-            true => Cause::Failed,
-            false => Cause::Start,
-        };
+        let mut cause = if self.hosting.verifies_all { Cause::Failed } else { Cause::Start };
         loop {
             let (replica, founds) = tokio::select! {
                 found = Box::pin(self.find_members()) => found,

@@ -85,15 +85,16 @@ async fn refuse_streams(connection: &Connection, reasons: watch::Receiver<String
         let reasons = reasons.clone();
         let refuse = move |_: Bytes| {
             let reason = reasons.borrow().clone();
-            let answer = match is_raft {
-                true => codec::encode(&Err::<(), Error>(Error::new(Code::Busy, reason))),
-                false => MetaAnswer {
+            let answer = if is_raft {
+                codec::encode(&Err::<(), Error>(Error::new(Code::Busy, reason)))
+            } else {
+                MetaAnswer {
                     version: Version::default(),
                     epoch: Epoch::ZERO,
                     result: Err(no_leader_because(&reason)),
                     watched: None,
                 }
-                .encode(revision),
+                .encode(revision)
             };
             std::future::ready(Bytes::from(answer))
         };

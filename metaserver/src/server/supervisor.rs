@@ -171,10 +171,7 @@ impl Attempts {
                 Outcome::Refused(error) => return Err(error),
                 Outcome::Failed(cause, error) => (cause, error),
             };
-            failures = match began.elapsed() < STABLE_AFTER {
-                true => failures + 1,
-                false => 1,
-            };
+            failures = if began.elapsed() < STABLE_AFTER { failures + 1 } else { 1 };
             let gives_up = match cause {
                 // A new metaserver has nothing to keep, and its operator is watching.
                 Cause::DiskFull(_) => self.started.is_some() && !has_state(&self.setup.config.dir),

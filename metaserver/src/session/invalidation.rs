@@ -511,9 +511,10 @@ impl InvalidationTable {
         }
         let changes = watch.out.take_some();
         watch.sent += 1;
-        let (_waiting, sent_at) = match watch.out.is_empty() {
-            true => (take(&mut watch.waiting), watch.out_since.take()),
-            false => (Vec::new(), watch.out_since),
+        let (_waiting, sent_at) = if watch.out.is_empty() {
+            (take(&mut watch.waiting), watch.out_since.take())
+        } else {
+            (Vec::new(), watch.out_since)
         };
         watch.unacked.push_back(UnackedMessage {
             number: watch.sent,

@@ -142,9 +142,10 @@ impl Leases {
         now: Instant,
     ) -> Error {
         let since = *self.refused_since.entry(certificate).or_insert(now);
-        match now.saturating_duration_since(since) > self.length {
-            true => Error::new(Code::TooManySessions, refusal.text),
-            false => refusal,
+        if now.saturating_duration_since(since) > self.length {
+            Error::new(Code::TooManySessions, refusal.text)
+        } else {
+            refusal
         }
     }
 

@@ -112,9 +112,10 @@ pub fn rocks_error(name: &str, doing: &str, error: rocksdb::Error) -> Error {
 pub fn as_damage(error: Error) -> Error {
     // The clone's text names the source.
     let text = error.clone().text;
-    match error.code == Code::Io && remedy(&text).is_empty() {
-        true => Error::new(Code::ChecksumMismatch, text),
-        false => error,
+    if error.code == Code::Io && remedy(&text).is_empty() {
+        Error::new(Code::ChecksumMismatch, text)
+    } else {
+        error
     }
 }
 

@@ -198,10 +198,7 @@ impl MountState {
             }
         };
         let attr = file.set_len(size).await?;
-        match keeps_set_id {
-            true => Ok(attr),
-            false => self.clear_set_id(requester, attr).await,
-        }
+        if keeps_set_id { Ok(attr) } else { self.clear_set_id(requester, attr).await }
     }
 
     /// Clears the set-id bits of a file that was changed without `CAP_FSETID`.

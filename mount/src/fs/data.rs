@@ -92,27 +92,24 @@ impl MountState {
             self.clear_set_id_for_write(requester, open.file.inode())
                 .await?;
         }
-        match appends && !is_page {
-            true => {
-                if self.inodes.pages(inode) != PageState::None {
-                    self.inodes.set_page_state(inode, PageState::Mixed);
-                }
-                open.file.check_appended(&open.reported_losses)?;
-                open.file.append_deferred(bytes).await?;
-                open.has_appended.store(true, Ordering::Relaxed);
-                // The kernel did not update its pages, because it does not know the append's
-                // offset.
-                Box::pin(self.after_append(&open.file, end)).await;
+        if appends && !is_page {
+            if self.inodes.pages(inode) != PageState::None {
+                self.inodes.set_page_state(inode, PageState::Mixed);
             }
-            false => {
-                open.file.write_at(offset, bytes).await?;
-                drop(admitted);
-                self.inodes.raise_size_bound(inode, end);
-                if is_direct {
-                    self.after_direct_write(inode, offset..end).await;
-                } else if is_buffered {
-                    self.after_buffered_write(inode, offset..end).await;
-                }
+            open.file.check_appended(&open.reported_losses)?;
+            open.file.append_deferred(bytes).await?;
+            open.has_appended.store(true, Ordering::Relaxed);
+            // The kernel did not update its pages, because it does not know the append's
+            // offset.
+            Box::pin(self.after_append(&open.file, end)).await;
+        } else {
+            open.file.write_at(offset, bytes).await?;
+            drop(admitted);
+            self.inodes.raise_size_bound(inode, end);
+            if is_direct {
+                self.after_direct_write(inode, offset..end).await;
+            } else if is_buffered {
+                self.after_buffered_write(inode, offset..end).await;
             }
         }
         if (self.writeback.as_ref()).is_some_and(|cache| cache.is_near_quota(inode, end)) {

@@ -275,10 +275,7 @@ impl MountState {
 
     fn new_open_dir(&self, client: Client, dir: Attr) -> OpenDir {
         let inode = dir.inode;
-        let parent = match inode == self.inodes.root() {
-            true => inode,
-            false => dir.parent,
-        };
+        let parent = if inode == self.inodes.root() { inode } else { dir.parent };
         let with_attrs = self.uses_readdirplus();
         OpenDir {
             reading: client.begin_read(&dir),
@@ -437,10 +434,7 @@ impl MountState {
         let Some(entries) = &listed.entries else {
             return;
         };
-        let most = match R::WITH_ATTRS {
-            true => WITH_ATTRS_MAX,
-            false => usize::MAX,
-        };
+        let most = if R::WITH_ATTRS { WITH_ATTRS_MAX } else { usize::MAX };
         let stream = cached.stream_id(Instant::now());
         // Sending attributes again would make the kernel discard what it has cached since, such as
         // the absence of ACLs.

@@ -65,10 +65,11 @@ pub fn init(state: &MountState, config: &mut KernelConfig) -> std::io::Result<()
     state
         .is_direct
         .store(state.ttl == Ttl::NONE && can_map, Ordering::Relaxed);
-    wanted.push(match state.uses_invalidations {
-        true => InitFlags::FUSE_EXPLICIT_INVAL_DATA,
+    wanted.push(if state.uses_invalidations {
+        InitFlags::FUSE_EXPLICIT_INVAL_DATA
+    } else {
         // The kernel invalidates pages when a new size or mtime shows another client's write.
-        false => InitFlags::FUSE_AUTO_INVAL_DATA,
+        InitFlags::FUSE_AUTO_INVAL_DATA
     });
     if state.uses_readdirplus() {
         // Not adaptive: programs that list a directory usually stat its entries.

@@ -247,10 +247,8 @@ impl MountState {
     ) -> FsResult<LockInfo> {
         let lock = wanted.lock()?.ok_or(Errno::EINVAL)?;
         self.hand_over_open(&open, false).await?;
-        let conflicting_lock = match open.in_snapshot {
-            true => None,
-            false => open.file.conflicting_lock(lock).await?,
-        };
+        let conflicting_lock =
+            if open.in_snapshot { None } else { open.file.conflicting_lock(lock).await? };
         Ok(match conflicting_lock {
             Some((lock, is_here)) => LockInfo {
                 start: lock.start,

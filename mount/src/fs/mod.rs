@@ -130,10 +130,8 @@ impl Operation {
 
     /// An operation that reads the attributes of an inode.
     fn inspecting(what: &'static str, number: INodeNo) -> Operation {
-        let stream = match number == INodeNo::ROOT {
-            true => StreamUse::Optional,
-            false => StreamUse::Required,
-        };
+        let stream =
+            if number == INodeNo::ROOT { StreamUse::Optional } else { StreamUse::Required };
         Operation {
             stream,
             ..what.into()
@@ -335,12 +333,11 @@ fn found(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Option<
         let shown = state.file_attr(&attr);
         return reply.entry_with_ttls(&ttl.attributes, &ttl.names, &shown, state.generation(&attr));
     }
-    match state.caches_negative(&cached, named) {
-        true => {
-            state.restart.names.add(named.parent, named.name);
-            reply.entry_with_ttls(&LEASED, &LEASED, &no_attr(), Generation(0));
-        }
-        false => reply.error(Errno::ENOENT),
+    if state.caches_negative(&cached, named) {
+        state.restart.names.add(named.parent, named.name);
+        reply.entry_with_ttls(&LEASED, &LEASED, &no_attr(), Generation(0));
+    } else {
+        reply.error(Errno::ENOENT)
     }
 }
 
@@ -366,9 +363,10 @@ fn attributes(state: &MountState, reply: ReplyAttr, attr: Attr) {
 fn attributes_set(state: &MountState, reply: ReplyAttr, attr: Attr) {
     state.inodes.note_owners(&attr);
     state.inodes.note(&attr);
-    let ttl = match state.uses_invalidations || state.is_delegated(attr.inode) {
-        true => Duration::ZERO,
-        false => state.ttl.attributes,
+    let ttl = if state.uses_invalidations || state.is_delegated(attr.inode) {
+        Duration::ZERO
+    } else {
+        state.ttl.attributes
     };
     reply.attr(&ttl, &state.file_attr(&attr));
 }

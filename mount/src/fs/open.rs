@@ -354,9 +354,10 @@ impl MountState {
             return Err(error.into());
         }
         // A read-only handle must not consume a writer's error.
-        let appended = match open.is_written {
-            true => open.file.check_appended(&open.reported_losses),
-            false => Ok(()),
+        let appended = if open.is_written {
+            open.file.check_appended(&open.reported_losses)
+        } else {
+            Ok(())
         };
         self.settle(&open);
         if open.has_appended.swap(false, Ordering::Relaxed) {
@@ -367,16 +368,14 @@ impl MountState {
 
     /// Like [`MountState::sync`], but also waits for the changes that `-o writeback` has queued.
     pub async fn fsync(&self, user: Uid, open: Arc<OpenFile>) -> FsResult<()> {
-        let queued = match open.in_snapshot {
-            true => Ok(()),
-            false => self.sync_delegated(user, open.file.inode()).await,
+        let queued = if open.in_snapshot {
+            Ok(())
+        } else {
+            self.sync_delegated(user, open.file.inode()).await
         };
         let has_lost = !open.in_snapshot && self.take_unreported(open.file.inode());
         self.sync(open).await.and(queued)?;
-        match has_lost {
-            true => Err(Errno::EIO.into()),
-            false => Ok(()),
-        }
+        if has_lost { Err(Errno::EIO.into()) } else { Ok(()) }
     }
 
     /// Prepares an open file for an operation that `-o writeback` does not queue.

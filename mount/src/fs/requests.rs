@@ -334,10 +334,7 @@ impl Filesystem for FileSystem {
             let (cached, now) = (state.client.metadata_cache_of(inode), Instant::now());
             let version_now = cached.attr(inode, now).map(|attr| attr.data_version);
             let is_old = cached.stream_id(now).is_some() && version_now != Some(version.version);
-            let pages = match is_old {
-                true => PageState::Mixed,
-                false => PageState::Of(version),
-            };
+            let pages = if is_old { PageState::Mixed } else { PageState::Of(version) };
             let is_first = state.inodes.pages(inode) == PageState::None;
             if !is_first && !flags.contains(FopenFlags::FOPEN_KEEP_CACHE) {
                 state.inodes.record_invalidation(inode, 0);

@@ -219,10 +219,7 @@ impl MountState {
         };
         let inode = self.live_inode(number)?;
         let client = self.setting(requester, inode, name).await?;
-        let acl = match is_acl(name) {
-            true => Some(self.permissions.acl(value)?),
-            false => None,
-        };
+        let acl = if is_acl(name) { Some(self.permissions.acl(value)?) } else { None };
         let value = acl.as_deref().unwrap_or(value);
         let op = || Op::SetXattr {
             inode,

@@ -27,9 +27,10 @@ pub fn file_type(kind: FileKind) -> FileType {
 /// Converts a timestamp.
 pub fn system_time(time: Nanos) -> SystemTime {
     let distance = Duration::from_nanos(time.0.unsigned_abs());
-    match time.0 >= 0 {
-        true => SystemTime::UNIX_EPOCH + distance,
-        false => SystemTime::UNIX_EPOCH - distance,
+    if time.0 >= 0 {
+        SystemTime::UNIX_EPOCH + distance
+    } else {
+        SystemTime::UNIX_EPOCH - distance
     }
 }
 

@@ -79,9 +79,10 @@ pub fn resolved(place: &Path) -> std::io::Result<PathBuf> {
     match (absolute.parent(), absolute.file_name()) {
         (Some(parent), Some(name)) => {
             let inside = parent.canonicalize()?.join(name);
-            match mounted_at(&inside)?.is_none() && inside.is_symlink() {
-                true => inside.canonicalize(),
-                false => Ok(inside),
+            if mounted_at(&inside)?.is_none() && inside.is_symlink() {
+                inside.canonicalize()
+            } else {
+                Ok(inside)
             }
         }
         _ => Ok(absolute),

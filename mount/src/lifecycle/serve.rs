@@ -122,10 +122,7 @@ async fn export_metrics(address: SocketAddr) -> Option<Exporter> {
 }
 
 fn acl(options: &MountOptions) -> SessionACL {
-    match options.allow_other {
-        true => SessionACL::All,
-        false => SessionACL::Owner,
-    }
+    if options.allow_other { SessionACL::All } else { SessionACL::Owner }
 }
 
 /// Makes sync(2) wait for this mount, if the system supports it.

@@ -55,9 +55,10 @@ struct Listener {
 
 impl Filesystem for Listener {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        match config.kernel_abi() >= SYNCFS_SINCE {
-            true => Ok(()),
-            false => Err(rustix::io::Errno::NOSYS.into()),
+        if config.kernel_abi() >= SYNCFS_SINCE {
+            Ok(())
+        } else {
+            Err(rustix::io::Errno::NOSYS.into())
         }
     }
 

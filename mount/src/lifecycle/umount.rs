@@ -63,10 +63,7 @@ pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
         ..how
     };
     let process = asked.ok().flatten().and_then(|text| text.parse().ok());
-    let committed = match asked_in_vain {
-        true => Ok(()),
-        false => commit_queue(&at, !how.lazy),
-    };
+    let committed = if asked_in_vain { Ok(()) } else { commit_queue(&at, !how.lazy) };
     let mut flags = UnmountFlags::empty();
     flags.set(UnmountFlags::DETACH, how.lazy);
     flags.set(UnmountFlags::FORCE, how.force);
@@ -143,20 +140,23 @@ fn commit_queue(place: &Path, waits: bool) -> Result<()> {
             reached = (settled, Instant::now());
         }
         let is_done = settled >= *goal.get_or_insert(queued) || !waits;
-        let (code, text) = match is_done {
-            true if losses == 0 => return Ok(()),
-            true => (
-                Code::Io,
-                "some changes were not committed: the mount's log lists their paths",
-            ),
-            false if reached.1.elapsed() > EXIT_TIMEOUT => (
+        let (code, text) = if is_done {
+            if losses == 0 {
+                return Ok(());
+            } else {
+                (
+                    Code::Io,
+                    "some changes were not committed: the mount's log lists their paths",
+                )
+            }
+        } else if reached.1.elapsed() > EXIT_TIMEOUT {
+            (
                 Code::Unreachable,
                 "the cluster has not confirmed the latest changes: the mount keeps trying for one minute, and then logs their paths",
-            ),
-            false => {
-                std::thread::sleep(POLL_INTERVAL);
-                continue;
-            }
+            )
+        } else {
+            std::thread::sleep(POLL_INTERVAL);
+            continue;
         };
         return Err(Error::new(code, text));
     }
@@ -237,10 +237,11 @@ fn unmount_by_helper(place: &Path, how: Unmount) -> Result<()> {
     };
     let done = command.arg("--").arg(place).output();
     let done = done.map_err(|error| failed(format!("{HELPER}: {error}")))?;
-    match done.status.success() {
-        true => Ok(()),
-        false => Err(failed(
+    if done.status.success() {
+        Ok(())
+    } else {
+        Err(failed(
             String::from_utf8_lossy(&done.stderr).trim().to_owned(),
-        )),
+        ))
     }
 }

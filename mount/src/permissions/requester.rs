@@ -68,9 +68,10 @@ impl Requester {
     /// # Errors
     /// `EOVERFLOW` if the caller is unmapped in an id-mapped mount.
     pub fn check_mapped(&self) -> Result<(), Errno> {
-        match self.uid == UNKNOWN_ID || self.gid == UNKNOWN_ID {
-            true => Err(Errno::EOVERFLOW),
-            false => Ok(()),
+        if self.uid == UNKNOWN_ID || self.gid == UNKNOWN_ID {
+            Err(Errno::EOVERFLOW)
+        } else {
+            Ok(())
         }
     }
 
@@ -98,13 +99,15 @@ impl Requester {
         let Some(all) = capabilities(&status) else {
             return Default::default();
         };
-        let users = match all.intersects(CapabilitySet::FOWNER | CapabilitySet::CHOWN) {
-            true => self.mapped("uid_map"),
-            false => Ids::of(for_files(&status, "Uid:")),
+        let users = if all.intersects(CapabilitySet::FOWNER | CapabilitySet::CHOWN) {
+            self.mapped("uid_map")
+        } else {
+            Ids::of(for_files(&status, "Uid:"))
         };
-        let groups = match all.contains(CapabilitySet::FSETID) {
-            true => self.mapped("gid_map"),
-            false => Ids::of(all_groups(&status)),
+        let groups = if all.contains(CapabilitySet::FSETID) {
+            self.mapped("gid_map")
+        } else {
+            Ids::of(all_groups(&status))
         };
         (users, groups)
     }

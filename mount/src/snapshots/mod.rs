@@ -153,10 +153,7 @@ async fn check(client: &Client, inode: InodeId, want: u8) -> FsResult<Attr> {
 
 /// Replies to a lookup.
 pub fn found(state: &MountState, reply: ReplyEntry, (snap, attr): (SnapshotInode, Attr)) {
-    let names = match snap.is_snapshot() {
-        true => Duration::ZERO,
-        false => SNAPSHOT_TTL,
-    };
+    let names = if snap.is_snapshot() { Duration::ZERO } else { SNAPSHOT_TTL };
     let shown = state.file_attr(&state.register(snap, &attr));
     reply.entry_with_ttls(&SNAPSHOT_TTL, &names, &shown, Generation(0));
 }
@@ -167,9 +164,10 @@ impl MountState {
     /// # Errors
     /// `EROFS` in a snapshot.
     pub fn live_inode(&self, number: INodeNo) -> Result<InodeId, Errno> {
-        match self.snapshots.inodes.contains(number) {
-            true => Err(Errno::EROFS),
-            false => Ok(self.inodes.inode(number)),
+        if self.snapshots.inodes.contains(number) {
+            Err(Errno::EROFS)
+        } else {
+            Ok(self.inodes.inode(number))
         }
     }
 

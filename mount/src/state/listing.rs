@@ -35,10 +35,7 @@ const SHORT_ENTRIES: u32 = 32;
 
 /// The page size to use: `wanted`, unless memory is short.
 pub fn page_len(wanted: u32) -> u32 {
-    match HELD.load(Ordering::Relaxed) < HELD_MAX {
-        true => wanted,
-        false => SHORT_ENTRIES,
-    }
+    if HELD.load(Ordering::Relaxed) < HELD_MAX { wanted } else { SHORT_ENTRIES }
 }
 
 /// A directory listing in progress.
@@ -151,10 +148,7 @@ impl PageIndex {
                 self.more = true;
             }
         }
-        match self.more {
-            true => Place::After(self.next.1.clone()),
-            false => Place::End,
-        }
+        if self.more { Place::After(self.next.1.clone()) } else { Place::End }
     }
 
     /// Appends the next page.

@@ -41,11 +41,12 @@ fn within(limit: Duration) -> impl Fn() -> bool {
 /// An abstract socket has no permissions, and root in a container can reach it through the host's network. So a caller
 /// must also present the worker's store, which it can open in /proc only if it has all of the worker's capabilities.
 fn check_peer(socket: &UnixStream) -> io::Result<()> {
-    match socket_peercred(socket)?.uid == geteuid() {
-        true => Ok(()),
-        false => Err(io::Error::other(
+    if socket_peercred(socket)?.uid == geteuid() {
+        Ok(())
+    } else {
+        Err(io::Error::other(
             "only the user who mounted it can take it over",
-        )),
+        ))
     }
 }
 

@@ -88,9 +88,10 @@ async fn measure(setup: &Setup, args: &Args, is_real: bool) -> Result<Vec<Cost>>
     site.flags.push("--down-after-seconds=60".to_owned());
     site.start_metaserver(1)?;
     let admin = site.client().await?;
-    let mut hosts = match is_real {
-        true => Hosts::Real(BTreeMap::new()),
-        false => Hosts::Hollow(Box::new(Fleet::new(&site, args.hosts)?)),
+    let mut hosts = if is_real {
+        Hosts::Real(BTreeMap::new())
+    } else {
+        Hosts::Hollow(Box::new(Fleet::new(&site, args.hosts)?))
     };
     for host in 0..args.hosts {
         hosts.start(&site, host, args.hosts).await?;

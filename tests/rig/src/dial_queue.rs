@@ -39,10 +39,7 @@ impl QueuedDials {
 
     async fn in_turn<T>(&self, server: ServerId, call: Pending<'_, T>) -> Result<T> {
         let is_connected = lock(&self.answering).contains(&server);
-        let _turn = match is_connected {
-            true => None,
-            false => Some(self.turns.acquire().await),
-        };
+        let _turn = if is_connected { None } else { Some(self.turns.acquire().await) };
         let result = call.await;
         match result {
             Ok(_) => lock(&self.answering).insert(server),

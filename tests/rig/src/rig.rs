@@ -86,9 +86,10 @@ impl Rig {
         cost.leader_cpu_net = self
             .idle_rate
             .map(|rate| cost.leader_cpu - rate * cost.seconds);
-        match self.args.json {
-            true => println!("{}", serde_json::to_string(&cost)?),
-            false => println!("{cost}"),
+        if self.args.json {
+            println!("{}", serde_json::to_string(&cost)?)
+        } else {
+            println!("{cost}")
         }
         self.marked_down()?;
         self.crowd.check()?;

@@ -185,9 +185,10 @@ unsafe extern "C" fn syscall(
 ) -> isize {
     // SAFETY: the arguments are the caller's.
     unsafe {
-        let result = match is_diverted() {
-            true => simulate(number, [a, b, c, d, e, f]),
-            false => real_call(number, [a, b, c, d, e, f]),
+        let result = if is_diverted() {
+            simulate(number, [a, b, c, d, e, f])
+        } else {
+            real_call(number, [a, b, c, d, e, f])
         };
         if !(-4095..0).contains(&result) {
             return result;

@@ -352,9 +352,10 @@ async fn begin(mut factory: WorkerFactory, plan: Plan, scratch: PathBuf) -> Resu
         let path = format!("/folder-{number}");
         client.mkdir(path.as_bytes(), 0o755).await?;
         let worker = factory.worker(&path).await?;
-        let task = match number < plan.files {
-            true => tokio::spawn(worker.change_files()),
-            false => tokio::spawn(worker.change_names()),
+        let task = if number < plan.files {
+            tokio::spawn(worker.change_files())
+        } else {
+            tokio::spawn(worker.change_names())
         };
         begun.workers.folders.push((path, task));
     }

@@ -152,10 +152,7 @@ fn sequence(kind: Kind, far: bool, seeds: Vec<u32>) -> Vec<Step> {
         }
         let is_killed = kind == Kind::Killed && is_one_in(random, 60);
         let who = one_of(random, &CALLERS);
-        let call = match is_killed {
-            true => Call::Kill,
-            false => call(random, far),
-        };
+        let call = if is_killed { Call::Kill } else { call(random, far) };
         Step {
             number,
             via,

@@ -141,9 +141,10 @@ pub fn look(
             .entry(meta.ino())
             .or_insert_with(|| name.clone());
         let skipped = skips(&path);
-        let attributes = match skipped {
-            true => format!("{:o} {}:{}", meta.mode(), meta.uid(), meta.gid()),
-            false => format!("{}, {}", shown(&meta), times.shown(&meta)),
+        let attributes = if skipped {
+            format!("{:o} {}:{}", meta.mode(), meta.uid(), meta.gid())
+        } else {
+            format!("{}, {}", shown(&meta), times.shown(&meta))
         };
         let target = fs::read_link(&path).ok();
         let text = format!(

@@ -38,14 +38,15 @@ impl Mapping {
             let none = std::ptr::null_mut();
             libc::mmap(none, whole, access, flags, file.as_raw_fd(), from as i64)
         };
-        match start == libc::MAP_FAILED {
-            true => Err(io::Error::last_os_error()),
-            false => Ok(Mapping {
+        if start == libc::MAP_FAILED {
+            Err(io::Error::last_os_error())
+        } else {
+            Ok(Mapping {
                 start,
                 whole,
                 skip,
                 len: in_file,
-            }),
+            })
         }
     }
 

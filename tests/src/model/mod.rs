@@ -111,9 +111,10 @@ impl<'a> Arena<'a> {
             };
             let calls: Vec<String> = few.iter().map(|step| format!("  {step:?}")).collect();
             let calls = calls.join("\n");
-            let kind = match arena.borrow().is_spread {
-                true => "shards".to_owned(),
-                false => format!("{kind:?}").to_lowercase(),
+            let kind = if arena.borrow().is_spread {
+                "shards".to_owned()
+            } else {
+                format!("{kind:?}").to_lowercase()
             };
             bail!("{found}\nafter:\n{calls}\nto see it again: scripts/model.sh {kind} {seed}");
         }

@@ -98,9 +98,10 @@ fn aligned(bytes: &[u8]) -> (Vec<u8>, std::ops::Range<usize>) {
 impl Handle {
     /// Aligns the range if the handle uses direct IO.
     fn placed(&self, at: u64, len: u64) -> (u64, u64) {
-        match self.is_direct {
-            true => (at / SECTOR * SECTOR, len.next_multiple_of(SECTOR)),
-            false => (at, len),
+        if self.is_direct {
+            (at / SECTOR * SECTOR, len.next_multiple_of(SECTOR))
+        } else {
+            (at, len)
         }
     }
 
@@ -125,9 +126,10 @@ impl Handle {
             return Ok("no file".to_owned());
         }
         let size = meta.len();
-        let to = match data {
-            true => rustix::fs::SeekFrom::Data(at),
-            false => rustix::fs::SeekFrom::Hole(at),
+        let to = if data {
+            rustix::fs::SeekFrom::Data(at)
+        } else {
+            rustix::fs::SeekFrom::Hole(at)
         };
         let position = rustix::fs::tell(&self.file)?;
         let found = rustix::fs::seek(&self.file, to);
@@ -160,9 +162,10 @@ impl Handle {
             Ok(found) if data => found < size && !hides(at, found)?,
             Ok(found) => found >= at && found <= size && !hides(found, (found + 1).min(size))?,
         };
-        Ok(match is_sound {
-            true => "sound".to_owned(),
-            false => format!("hides data: {found:?} from {at} on in {size} bytes"),
+        Ok(if is_sound {
+            "sound".to_owned()
+        } else {
+            format!("hides data: {found:?} from {at} on in {size} bytes")
         })
     }
 }

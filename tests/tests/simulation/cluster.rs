@@ -227,9 +227,10 @@ impl Cluster {
 
     /// Starts a server that is new or has crashed.
     pub fn boot(&self, server: Server) {
-        match server.is_metaserver {
-            true => self.boot_metaserver(server),
-            false => serve(server, self.start_dataserver(server)),
+        if server.is_metaserver {
+            self.boot_metaserver(server)
+        } else {
+            serve(server, self.start_dataserver(server))
         }
     }
 

@@ -81,11 +81,12 @@ impl Totals {
             );
         } else {
             let hours = self.counts["seconds"] as f64 / 3_600.0;
-            let coverage = match covered.contains(&0) {
-                true => format!(
+            let coverage = if covered.contains(&0) {
+                format!(
                     "Checking coverage takes {COVERAGE_SEEDS_MIN} seeds of each of the three workloads."
-                ),
-                false => "Every kind of fault and call was covered.".to_owned(),
+                )
+            } else {
+                "Every kind of fault and call was covered.".to_owned()
             };
             println!(
                 "PASSED: {passed} seeds kept every promise in {hours:.1} simulated hours. {coverage}"

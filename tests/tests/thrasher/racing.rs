@@ -86,9 +86,10 @@ impl Racing<'_> {
             }
             Round::LeaderChange => {
                 let (leader, _) = drill.leader()?;
-                let fault = match drill.random.random() {
-                    true => Fault::Killed(vec![leader.clone()]),
-                    false => Fault::Paused(vec![leader.clone()]),
+                let fault = if drill.random.random() {
+                    Fault::Killed(vec![leader.clone()])
+                } else {
+                    Fault::Paused(vec![leader.clone()])
                 };
                 let injected = drill.inject(&fault)?;
                 drill.wait_for_another_leader(&leader)?;

@@ -229,13 +229,15 @@ impl Thrasher<'_> {
 
     /// Lasts longer than a session's lease, and long enough for `health.py` to judge the cluster's verdict.
     fn stop_too_many(&mut self) -> Result<()> {
-        let servers = match self.drill.random.random_ratio(1, 3) {
-            true => self.drill.metaservers().split_off(1),
-            false => self.drill.dataservers(),
+        let servers = if self.drill.random.random_ratio(1, 3) {
+            self.drill.metaservers().split_off(1)
+        } else {
+            self.drill.dataservers()
         };
-        let fault = match self.drill.random.random() {
-            true => Fault::Killed(servers),
-            false => Fault::Paused(servers),
+        let fault = if self.drill.random.random() {
+            Fault::Killed(servers)
+        } else {
+            Fault::Paused(servers)
         };
         self.inject_for(&fault, 18.0..20.0)
     }

@@ -339,11 +339,12 @@ fn times(group: &[&Backup], now: Nanos) -> HashMap<BackupId, Nanos> {
     };
     let stood_still = group.iter().zip(group.iter().skip(1)).any(stood_still);
     let times = group.iter().map(|(id, made)| {
-        let at = match stood_still {
+        let at = if stood_still {
             // Only the start times of the backups differ.
-            true => made.snapshot.at.time().min(made.begun),
+            made.snapshot.at.time().min(made.begun)
+        } else {
             // A snapshot may be backed up late, and the machine that does so may have a wrong clock.
-            false => made.snapshot.at.time(),
+            made.snapshot.at.time()
         };
         (id.clone(), at)
     });

@@ -97,10 +97,7 @@ fn candidates() -> Vec<PathBuf> {
 
 /// Lower is better. All suitable directories rank the same, so that their order decides.
 fn rank(is_in_memory: bool, free: u64) -> u64 {
-    match !is_in_memory && free >= FREE_MIN {
-        true => 0,
-        false => (u64::MAX - free).max(1),
-    }
+    if !is_in_memory && free >= FREE_MIN { 0 } else { (u64::MAX - free).max(1) }
 }
 
 fn create(directories: Vec<PathBuf>) -> Result<(File, PathBuf)> {

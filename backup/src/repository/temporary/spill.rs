@@ -170,9 +170,10 @@ impl<const N: usize> Table<N> {
         let (mut start, mut end) = ((after - 1) * self.stride, self.len.min(after * self.stride));
         while end - start > BLOCK_ENTRIES {
             let middle = start.midpoint(end);
-            match decode::<N>(&self.read(middle, 1)?).0 <= *key {
-                true => start = middle,
-                false => end = middle,
+            if decode::<N>(&self.read(middle, 1)?).0 <= *key {
+                start = middle
+            } else {
+                end = middle
             }
         }
         let block = self.read(start, end - start)?;

@@ -55,9 +55,10 @@ pub const HOLE_LEN: usize = 64;
 async fn store(writer: &Arc<Writer>, kind: Kind, bytes: &[u8]) -> Result<Contents> {
     let mut stream = Stream::new(writer.clone(), kind, bytes.len() as u64);
     for piece in bytes.chunks(HOLE_LEN) {
-        match kind == Kind::Data && piece == [0; HOLE_LEN] {
-            true => stream.zeros(HOLE_LEN as u64).await?,
-            false => stream.write(piece).await?,
+        if kind == Kind::Data && piece == [0; HOLE_LEN] {
+            stream.zeros(HOLE_LEN as u64).await?
+        } else {
+            stream.write(piece).await?
         }
     }
     stream.finish().await

@@ -345,9 +345,10 @@ async fn a_backup_or_prune_adds_the_copies_to_an_old_repository() {
             .await
             .unwrap();
         assert!(mock.names("trees/").is_empty());
-        match by_prune {
-            true => drop(prune(&repository, None, true).await.unwrap()),
-            false => assert_eq!(back_up(&repository, &first).await.unwrap().1, 0),
+        if by_prune {
+            drop(prune(&repository, None, true).await.unwrap())
+        } else {
+            assert_eq!(back_up(&repository, &first).await.unwrap().1, 0)
         }
         archive_packs(&mock);
         assert_eq!(count_files(&repository, &old).await, 16);

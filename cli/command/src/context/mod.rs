@@ -141,9 +141,10 @@ impl Context {
         let Some(no_leader) = error.downcast_ref::<NoLeader>() else {
             return error;
         };
-        let printed = match self.json {
-            true => self.print_json(&no_leader.json()),
-            false => self.print(&no_leader.text()),
+        let printed = if self.json {
+            self.print_json(&no_leader.json())
+        } else {
+            self.print(&no_leader.text())
         };
         printed
             .err()
@@ -152,9 +153,10 @@ impl Context {
 
     /// Prepares a name or path for standard output: escaped for a terminal, verbatim otherwise.
     pub fn name<'a>(&self, bytes: &'a [u8]) -> Cow<'a, [u8]> {
-        match self.terminal {
-            true => Cow::Owned(escaped(bytes).into_bytes()),
-            false => Cow::Borrowed(bytes),
+        if self.terminal {
+            Cow::Owned(escaped(bytes).into_bytes())
+        } else {
+            Cow::Borrowed(bytes)
         }
     }
 

@@ -123,9 +123,10 @@ impl RemotePath {
 /// # Errors
 /// [`UsageError`] if it is empty.
 pub fn local(typed: &OsStr) -> Result<&Path> {
-    match typed.is_empty() {
-        true => Err(UsageError::new("empty name: expected the path of a local file").into()),
-        false => Ok(Path::new(typed)),
+    if typed.is_empty() {
+        Err(UsageError::new("empty name: expected the path of a local file").into())
+    } else {
+        Ok(Path::new(typed))
     }
 }
 

@@ -58,12 +58,11 @@ pub fn apply(
             bail!("server {name} is no longer in the cluster");
         };
         if action.is_done(server.state) {
-            return match context.json {
-                true => context.print_json(&serde_json::to_value(&server)?),
-                false => {
-                    let process = before.as_ref().and_then(|before| before.pid).or(server.pid);
-                    context.print(&done(&server, action, process))
-                }
+            return if context.json {
+                context.print_json(&serde_json::to_value(&server)?)
+            } else {
+                let process = before.as_ref().and_then(|before| before.pid).or(server.pid);
+                context.print(&done(&server, action, process))
             };
         }
         if action == Action::Start && server.state == State::Dead {

@@ -175,9 +175,10 @@ impl DevDir {
     /// Returns ` --dir DIR` (with the leading space) for suggested commands, or an empty string for
     /// the default directory.
     pub fn dir_flag(&self) -> String {
-        match self.dir == default_dir().unwrap_or_default() {
-            true => String::new(),
-            false => format!(" --dir {}", self.dir.display()),
+        if self.dir == default_dir().unwrap_or_default() {
+            String::new()
+        } else {
+            format!(" --dir {}", self.dir.display())
         }
     }
 

@@ -236,9 +236,10 @@ impl<'a> Processes<'a> {
         let end_with_parent = move || {
             set_parent_process_death_signal(Some(Signal::KILL))?;
             // The parent may have died before the call above.
-            match getppid() == Some(parent) {
-                true => Ok(()),
-                false => Err(std::io::Error::from(rustix::io::Errno::SRCH)),
+            if getppid() == Some(parent) {
+                Ok(())
+            } else {
+                Err(std::io::Error::from(rustix::io::Errno::SRCH))
             }
         };
         // SAFETY: between fork and exec the closure makes two system calls, and neither allocates
@@ -360,10 +361,7 @@ impl<'a> Processes<'a> {
             let members = stopping.iter().map(|at| &self.all[*at]);
             wrong.extend(members.filter_map(Member::exit_error));
         }
-        match wrong.is_empty() {
-            true => Ok(()),
-            false => Err(anyhow!("{}", wrong.join("\n"))),
-        }
+        if wrong.is_empty() { Ok(()) } else { Err(anyhow!("{}", wrong.join("\n"))) }
     }
 }
 
@@ -383,10 +381,12 @@ impl Member {
             return State::Dead;
         };
         // Read the actual state, since any process may have sent a signal.
-        match is_stopped(running.child.id()) {
-            true => State::Paused,
-            false if running.is_ready.load(Ordering::Acquire) => State::Running,
-            false => State::Starting,
+        if is_stopped(running.child.id()) {
+            State::Paused
+        } else if running.is_ready.load(Ordering::Acquire) {
+            State::Running
+        } else {
+            State::Starting
         }
     }
 
@@ -427,11 +427,10 @@ impl Member {
             return None;
         }
         let (name, log) = (self.server, self.log.display());
-        Some(match status.signal() == Some(Signal::KILL.as_raw()) {
-            true => format!(
-                "{name} did not stop in time and was killed (stored data is safe); see {log}"
-            ),
-            false => format!("{name} stopped with {status}; see {log}"),
+        Some(if status.signal() == Some(Signal::KILL.as_raw()) {
+            format!("{name} did not stop in time and was killed (stored data is safe); see {log}")
+        } else {
+            format!("{name} stopped with {status}; see {log}")
         })
     }
 }

@@ -142,15 +142,12 @@ pub fn foreground(
             announce(&ready_text(context, dev_dir, &topology, &place, pid, mode));
             anyhow::Ok(())
         };
-        let ran = match mode.processes {
-            true => {
-                let ran = processes::run(dev_dir, &topology, file.clone(), ready, stopped);
-                Box::pin(ran).await
-            }
-            false => {
-                let ran = run_in_process(dev_dir, &topology, file.clone(), ready, stopped);
-                Box::pin(ran).await
-            }
+        let ran = if mode.processes {
+            let ran = processes::run(dev_dir, &topology, file.clone(), ready, stopped);
+            Box::pin(ran).await
+        } else {
+            let ran = run_in_process(dev_dir, &topology, file.clone(), ready, stopped);
+            Box::pin(ran).await
         };
         ran?;
         if !mode.detached && !context.json {
@@ -273,12 +270,13 @@ fn ready_text(
     pid: u32,
     mode: RunMode,
 ) -> String {
-    match context.json {
-        true => format!(
+    if context.json {
+        format!(
             "{:#}\n",
             announcement_json(dev_dir, topology, found, pid, mode)
-        ),
-        false => announcement(dev_dir, topology, found, pid, mode),
+        )
+    } else {
+        announcement(dev_dir, topology, found, pid, mode)
     }
 }
 
@@ -376,12 +374,13 @@ fn announcement(
         ));
     }
     let stop = format!("quarry dev stop{place}");
-    text.push_str(&match mode.detached {
-        true => format!(
+    text.push_str(&if mode.detached {
+        format!(
             "  log          {}\n  stop         {stop}\n",
             dev_dir.log().display()
-        ),
-        false => format!("  stop         Ctrl-C, or {stop}\n"),
+        )
+    } else {
+        format!("  stop         Ctrl-C, or {stop}\n")
     });
     text
 }

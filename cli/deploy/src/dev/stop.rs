@@ -82,16 +82,10 @@ pub fn status(context: &Context, dev_dir: &DevDir) -> Result<()> {
             "processes": processes, "servers": servers, "cluster": cluster,
             "dashboard": super::dashboard::recorded_port(dev_dir).url(),
         }))?;
-        return match leads {
-            true => Ok(()),
-            false => Err(Reported.into()),
-        };
+        return if leads { Ok(()) } else { Err(Reported.into()) };
     }
     let pid = pid.map_or("a process".to_owned(), |pid| format!("process {pid}"));
-    let does = match ready {
-        true => "is running",
-        false => "is starting",
-    };
+    let does = if ready { "is running" } else { "is starting" };
     let table = servers::text(&servers);
     context.print(&format!("{pid} {does} the cluster in {dir}\n\n{table}"))?;
     if !ready {
@@ -159,10 +153,7 @@ fn servers_of(dev_dir: &DevDir, pid: Option<u32>, ready: bool) -> Result<(Vec<Se
         server: server.id(),
         address,
         pid,
-        state: match ready {
-            true => State::Running,
-            false => State::Starting,
-        },
+        state: if ready { State::Running } else { State::Starting },
         ended: None,
         log: None,
         log_from: 0,

@@ -148,16 +148,15 @@ pub fn load_valid_identity(path: &Path, role: Role) -> Result<Arc<Identity>> {
         Role::Metaserver => SystemTime::now().min(identity.credential().not_after),
         _ => SystemTime::now(),
     };
-    let fits = match name.role == role {
-        true => identity.check_valid(valid_at),
-        false => {
-            let text = format!(
-                "{name} is the identity of a {}, not of a {role}: use the one that 'quarry \
+    let fits = if name.role == role {
+        identity.check_valid(valid_at)
+    } else {
+        let text = format!(
+            "{name} is the identity of a {}, not of a {role}: use the one that 'quarry \
                  cluster init' generated for this server",
-                name.role
-            );
-            Err(Error::new(Code::Configuration, text))
-        }
+            name.role
+        );
+        Err(Error::new(Code::Configuration, text))
     };
     fits.map_err(|error| error.context(format_args!("identity file {}", path.display())))?;
     Ok(identity)

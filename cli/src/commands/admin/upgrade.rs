@@ -51,9 +51,10 @@ impl Upgrade {
             Action::Status => {
                 let ask = async |client: &Client| Ok(client.versions().await?);
                 let progress = Progress::of(&context.ask(ask).await?);
-                match context.json {
-                    true => context.print_json(&serde_json::to_value(&progress)?),
-                    false => context.print(&progress.text()),
+                if context.json {
+                    context.print_json(&serde_json::to_value(&progress)?)
+                } else {
+                    context.print(&progress.text())
                 }
             }
             Action::Finalize { skip_dataserver } => {
@@ -70,8 +71,9 @@ fn print_finalized(context: &Context, Finalized { from, to }: Finalized) -> Resu
         let value = json!({ "previous_level": from, "feature_level": to, "changed": from != to });
         return context.print_json(&value);
     }
-    context.print(&match from == to {
-        true => format!("nothing to finalize: the cluster is at feature level {to}\n"),
-        false => format!("raised the feature level from {from} to {to}\n"),
+    context.print(&if from == to {
+        format!("nothing to finalize: the cluster is at feature level {to}\n")
+    } else {
+        format!("raised the feature level from {from} to {to}\n")
     })
 }

@@ -46,9 +46,10 @@ impl Completions {
             return Box::pin(paths::complete(context, line.as_bytes())).await;
         };
         let script = script(shell)?;
-        match context.json {
-            true => context.print_json(&json!({ "script": script })),
-            false => context.print(&script),
+        if context.json {
+            context.print_json(&json!({ "script": script }))
+        } else {
+            context.print(&script)
         }
     }
 }

@@ -107,11 +107,12 @@ fn every(text: &str) -> std::result::Result<u32, String> {
     // 'schedule list' prints the word.
     let cleaned = clean(text);
     let seconds = value::whole_seconds(cleaned.strip_prefix("every ").unwrap_or(text))?;
-    match (60..=366 * 86_400).contains(&seconds) {
-        true => Ok(seconds),
-        false => Err(format!(
+    if (60..=366 * 86_400).contains(&seconds) {
+        Ok(seconds)
+    } else {
+        Err(format!(
             "invalid interval '{cleaned}': expected a duration from a minute to a year, such as 15min, 1h or 1d"
-        )),
+        ))
     }
 }
 
@@ -155,9 +156,10 @@ impl Add {
         if let Some(why) = &made.failed {
             note!("quarry: schedule: warning: the schedule was added, but {why}");
         }
-        match context.json {
-            true => context.print_json(&value(dir.bytes(), &made)),
-            false => context.print(&format!("{}\n", made.number)),
+        if context.json {
+            context.print_json(&value(dir.bytes(), &made))
+        } else {
+            context.print(&format!("{}\n", made.number))
         }
     }
 }

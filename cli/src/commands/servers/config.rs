@@ -65,9 +65,10 @@ pub fn check(path: &Path) -> Result<&'static str> {
     // A client file shares 'metaservers' and 'identity' with a dataserver's, whose identity is a path.
     let identity = table.get("identity").and_then(toml::Value::as_str);
     let has_pem = identity.is_some_and(|text| text.contains("-----BEGIN"));
-    let is_client = match has("dir") || has("authority") || has("disks") {
-        true => has("cluster") && has("user"),
-        false => has("cluster") || has("user") || has_pem,
+    let is_client = if has("dir") || has("authority") || has("disks") {
+        has("cluster") && has("user")
+    } else {
+        has("cluster") || has("user") || has_pem
     };
     if is_client {
         let identity = ClientFile::load(path)?.identity();

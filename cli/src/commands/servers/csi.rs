@@ -107,9 +107,10 @@ fn listen(path: &Path) -> Result<UnixListener> {
 
 fn announce(context: &Context, endpoint: &Path) {
     let url = format!("unix://{}", endpoint.display());
-    readiness::announce(&match context.json {
-        true => format!("{}\n", json!({ "ready": true, "url": url })),
-        false => format!("ready: {url}\n"),
+    readiness::announce(&if context.json {
+        format!("{}\n", json!({ "ready": true, "url": url }))
+    } else {
+        format!("ready: {url}\n")
     });
 }
 

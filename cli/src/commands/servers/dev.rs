@@ -189,9 +189,10 @@ impl Dev {
                     },
                     metrics: self.start.metrics_listen,
                 };
-                match self.start.detach {
-                    true => dev::detach(context, &dev_dir, wanted, mode),
-                    false => dev::foreground(context, &dev_dir, wanted, mode),
+                if self.start.detach {
+                    dev::detach(context, &dev_dir, wanted, mode)
+                } else {
+                    dev::foreground(context, &dev_dir, wanted, mode)
                 }
             }
         }

@@ -61,9 +61,10 @@ impl Setting {
                 "servers accept directories that are not encrypted\n",
             ),
         };
-        match context.json {
-            true => context.print_json(&json!({ key: on })),
-            false => context.print(if on { if_on } else { if_off }),
+        if context.json {
+            context.print_json(&json!({ key: on }))
+        } else {
+            context.print(if on { if_on } else { if_off })
         }
     }
 

@@ -92,17 +92,18 @@ async fn new_buckets(client: &Client) -> Option<Finding> {
     let remedy =
         "run 'quarry cluster private-buckets on', and 'quarry chmod 700' on existing buckets";
     Some(
-        match client
+        if client
             .access_keys(None)
             .await
             .unwrap_or_default()
             .is_empty()
         {
-            true => Finding::ok(
+            Finding::ok(
                 Check::Buckets,
                 format!("{text}; before you add an access key, {remedy}"),
-            ),
-            false => Finding::warning(Check::Buckets, text, remedy),
+            )
+        } else {
+            Finding::warning(Check::Buckets, text, remedy)
         },
     )
 }

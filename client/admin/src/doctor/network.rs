@@ -128,9 +128,10 @@ fn mtu(probes: &[Probe]) -> Vec<Finding> {
         };
         Some(finding.about(&probe.server))
     });
-    let message = match least == most {
-        true => format!("packets of {least} bytes arrive"),
-        false => format!("packets of {least} bytes arrive, and of {most} at some servers"),
+    let message = if least == most {
+        format!("packets of {least} bytes arrive")
+    } else {
+        format!("packets of {least} bytes arrive, and of {most} at some servers")
     };
     or_ok(findings.collect(), Check::PathMtu, message)
 }
@@ -148,17 +149,18 @@ fn narrow_path(PathMtu { route, measured }: PathMtu) -> Option<Finding> {
         "the route's MTU is {route}, but packets above {measured} bytes are silently dropped"
     );
     let lower = format!("lower the MTU at both ends ('ip link set DEVICE mtu {measured}')");
-    Some(match measured < ETHERNET_MTU {
-        true => Finding::problem(
+    Some(if measured < ETHERNET_MTU {
+        Finding::problem(
             Check::PathMtu,
             format!("{dropped}, so connections stall"),
             format!("{lower}, or let the path's ICMP 'packet too big' errors through"),
-        ),
-        false => Finding::warning(
+        )
+    } else {
+        Finding::warning(
             Check::PathMtu,
             format!("{dropped}, so TCP reads can stall and fall back to QUIC"),
             format!("enable jumbo frames on every switch and on the server, or {lower}"),
-        ),
+        )
     })
 }
 

@@ -141,9 +141,10 @@ async fn one(dial: &Dial, server: Server) -> Probe {
             let mtu = PathMtu::measure(address, mtu_limit, CONNECT_TIMEOUT).await;
             let serves_tcp =
                 server.role == ServerRole::Dataserver && connection.revision() >= Revision::V2;
-            let tcp = match serves_tcp {
-                true => Some(Box::pin(open_tcp(&identity, &connection)).await),
-                false => None,
+            let tcp = if serves_tcp {
+                Some(Box::pin(open_tcp(&identity, &connection)).await)
+            } else {
+                None
             };
             (Ok(handshake), mtu.ok(), tcp)
         }

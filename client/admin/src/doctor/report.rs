@@ -146,10 +146,7 @@ impl Finding {
 
 /// Returns `findings`, or if there are none, one that says that the check passed.
 pub fn or_ok(findings: Vec<Finding>, check: Check, message: String) -> Vec<Finding> {
-    match findings.is_empty() {
-        true => vec![Finding::ok(check, message)],
-        false => findings,
-    }
+    if findings.is_empty() { vec![Finding::ok(check, message)] } else { findings }
 }
 
 /// All findings, ordered by check.
@@ -239,9 +236,12 @@ fn prefix(subjects: &[&str]) -> String {
 
 /// Escapes control characters, because addresses, targets and errors come from other machines.
 fn printable(text: &str) -> String {
-    let shown = |letter: char| match letter.is_control() {
-        true => letter.escape_default().to_string(),
-        false => letter.to_string(),
+    let shown = |letter: char| {
+        if letter.is_control() {
+            letter.escape_default().to_string()
+        } else {
+            letter.to_string()
+        }
     };
     text.chars().map(shown).collect()
 }

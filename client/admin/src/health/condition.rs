@@ -684,9 +684,10 @@ fn heard(ms_ago: Option<u64>) -> String {
 }
 
 fn whereabouts(is_rebuilt: bool) -> &'static str {
-    match is_rebuilt {
-        true => "its data is fully replicated elsewhere",
-        false => "its data is being rebuilt elsewhere, as far as space allows",
+    if is_rebuilt {
+        "its data is fully replicated elsewhere"
+    } else {
+        "its data is being rebuilt elsewhere, as far as space allows"
     }
 }
 

@@ -166,10 +166,8 @@ fn check_pools(status: &Status, found: &mut Vec<Condition>) {
         report(PgFault::Unavailable, shortfall.unavailable);
         report(PgFault::LastReplica, shortfall.last_replica);
         // A disk that has not reported is given no position, which does not mean that it is missing.
-        let (degraded, crowded) = match awaits_reports(status) {
-            true => (0, 0),
-            false => (counts.degraded, counts.crowded),
-        };
+        let (degraded, crowded) =
+            if awaits_reports(status) { (0, 0) } else { (counts.degraded, counts.crowded) };
         // Otherwise the lack of disks explains them all.
         if shortfall.reduced > degraded {
             report(PgFault::Reduced, shortfall.reduced);

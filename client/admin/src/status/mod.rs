@@ -65,10 +65,8 @@ impl ClusterReport {
 
     async fn fetch(client: &Client, is_polled: bool) -> Result<ClusterReport> {
         // The status comes first, because it waits until a new leader has the reports that the sections need too.
-        let report = match is_polled {
-            true => client.polled_status().await?,
-            false => client.status().await?,
-        };
+        let report =
+            if is_polled { client.polled_status().await? } else { client.status().await? };
         let sections = async { Ok(Box::pin(sections::fetch_all(client)).await) };
         let (sections, metaservers, versions, warnings, settings) = tokio::try_join!(
             sections,

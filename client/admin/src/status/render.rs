@@ -68,9 +68,10 @@ pub fn text(summary: &Summary) -> String {
         counted(summary.doomed_chunks, "chunk", "chunks"),
         HumanDuration(Duration::from_secs(summary.doom_grace_seconds)),
         human(summary.trash_bytes),
-        match summary.servers.iter().all(|server| server.used.is_some()) {
-            true => "",
-            false => " (reporting disks only)",
+        if summary.servers.iter().all(|server| server.used.is_some()) {
+            ""
+        } else {
+            " (reporting disks only)"
         }
     ));
     for (label, words) in &summary.section_lines {

@@ -271,9 +271,10 @@ fn server(server: &ServerStatus, versions: &Servers) -> Server {
     let disk = |disk: &DiskStatus| Disk {
         disk: disk.disk,
         path: disk.report.path.clone(),
-        state: match is_replaced(server, disk) {
-            true => State::Replaced,
-            false => state(disk.serves, is_out(disk)),
+        state: if is_replaced(server, disk) {
+            State::Replaced
+        } else {
+            state(disk.serves, is_out(disk))
         },
         failed: disk.report.failed.clone(),
         returns_in_ms: disk.returns_in_ms,

@@ -71,10 +71,7 @@ impl<'a> DrainProgress<'a> {
     /// One line, without the obstacle.
     pub fn text(&self) -> String {
         let device = self.device;
-        let is = match self.removes() {
-            true => "is being removed",
-            false => "is draining",
-        };
+        let is = if self.removes() { "is being removed" } else { "is draining" };
         match self.phase() {
             DrainPhase::Moving => {
                 let time = self.seconds_left().map(|seconds| {

@@ -56,10 +56,7 @@ pub fn condition(mirror: &Mirror, now: Nanos) -> Option<Condition> {
         .target
         .as_ref()
         .is_some_and(|state| state.runner == NO_RUNNER && !state.is_promoting);
-    let cause = match has_stopped {
-        true => format!("its service has stopped: {cause}"),
-        false => cause,
-    };
+    let cause = if has_stopped { format!("its service has stopped: {cause}") } else { cause };
     (has_stopped || lag > mirror.max_lag).then_some(Condition::MirrorBehind { path, lag, cause })
 }
 

@@ -35,9 +35,10 @@ impl Table {
             for (column, cell) in row.iter().enumerate() {
                 let width = widths[column];
                 line.push_str("  ");
-                match self.right.contains(&column) {
-                    true => line.push_str(&format!("{cell:>width$}")),
-                    false => line.push_str(&format!("{cell:<width$}")),
+                if self.right.contains(&column) {
+                    line.push_str(&format!("{cell:>width$}"))
+                } else {
+                    line.push_str(&format!("{cell:<width$}"))
                 }
             }
             text.push_str(line.trim_end());

@@ -233,9 +233,10 @@ impl Client {
         let id = random_access_key_id();
         let change = {
             let (user, id) = (user.to_owned(), id.clone());
-            match limits == KeyLimits::default() {
-                true => AccountChange::AddAccessKey { user, id },
-                false => AccountChange::AddLimitedKey { user, id, limits },
+            if limits == KeyLimits::default() {
+                AccountChange::AddAccessKey { user, id }
+            } else {
+                AccountChange::AddLimitedKey { user, id, limits }
             }
         };
         self.change_accounts(change).await?;

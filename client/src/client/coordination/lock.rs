@@ -200,10 +200,7 @@ impl Client {
                 owner: LockOwner(rand::random()),
                 start: 0,
                 end: END,
-                mode: match options.shared {
-                    true => LockMode::Shared,
-                    false => LockMode::Exclusive,
-                },
+                mode: if options.shared { LockMode::Shared } else { LockMode::Exclusive },
                 pid: std::process::id(),
             };
             let keeper = Keeper {

@@ -29,9 +29,10 @@ impl Client {
         to: (InodeId, u64),
         len: u64,
     ) -> Result<u64> {
-        match from.0.shard() == to.0.shard() {
-            true => Ok(self.clone_range(from, to, len).await?.0),
-            false => self.copy_data(from, to, len).await,
+        if from.0.shard() == to.0.shard() {
+            Ok(self.clone_range(from, to, len).await?.0)
+        } else {
+            self.copy_data(from, to, len).await
         }
     }
 

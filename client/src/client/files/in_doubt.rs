@@ -87,10 +87,7 @@ impl Client {
                 None => false,
             },
         };
-        Ok(match is_ours {
-            true => Found::Ours(attr),
-            false => Found::Another,
-        })
+        Ok(if is_ours { Found::Ours(attr) } else { Found::Another })
     }
 
     /// Returns the first page of extents of a range. One page holds as many extents as one mutation can publish.

@@ -238,9 +238,10 @@ impl Client {
 
     /// Follows an object's path across shards. This is only a guess, so the put reports any error.
     async fn place_object(&self, path: &ObjectPath) -> Place {
-        let path = match self.is_sharded() {
-            true => Box::pin(self.after_last_border(path)).await,
-            false => None,
+        let path = if self.is_sharded() {
+            Box::pin(self.after_last_border(path)).await
+        } else {
+            None
         };
         let found_at = Instant::now();
         Place { path, found_at }

@@ -442,9 +442,10 @@ impl Client {
     /// matter.
     pub(crate) fn unseen(&self, mut error: Error, begun: Instant) -> Error {
         if error.code == Code::UnknownOutcome {
-            error.code = match begun.elapsed() < self.context.shared.options.meta_deadline {
-                true => Code::SessionLost,
-                false => Code::Unreachable,
+            error.code = if begun.elapsed() < self.context.shared.options.meta_deadline {
+                Code::SessionLost
+            } else {
+                Code::Unreachable
             };
         }
         error

@@ -229,9 +229,10 @@ impl Checker {
             let mut questions = Questions::new();
             for (at, suspect) in suspects.iter().enumerate() {
                 let (_, row) = access.map.locate(access.pool, suspect.chunk.chunk)?;
-                let mut locations = match is_fallback {
-                    false => expected_locations(row, access.scheme),
-                    true => fallback_locations(row, access.scheme, &suspect.verdicts),
+                let mut locations = if is_fallback {
+                    fallback_locations(row, access.scheme, &suspect.verdicts)
+                } else {
+                    expected_locations(row, access.scheme)
                 };
                 locations.retain(|location| !suspect.verdicts.contains_key(location));
                 for location in locations {

@@ -71,9 +71,10 @@ impl Client {
             unnamed: BTreeMap::new(),
         };
         // The counts come first, because a chunk whose count is wrongly zero would not be listed.
-        let wrong = match options.skip_counts {
-            true => Vec::new(),
-            false => counts::check(self, options.repair, &mut run.report).await?,
+        let wrong = if options.skip_counts {
+            Vec::new()
+        } else {
+            counts::check(self, options.repair, &mut run.report).await?
         };
         let (send, mut receive) = mpsc::channel(1);
         let subjects = wrong.iter().map(|problem| problem.wrong.subject).collect();
@@ -187,10 +188,7 @@ impl<H: FnMut(FsckEvent<'_>)> Run<'_, H> {
         let Subject::Chunk(pool, chunk) = problem.wrong.subject else {
             return Ok(());
         };
-        let state = match problem.repaired {
-            true => FileState::Repaired,
-            false => FileState::Miscounted,
-        };
+        let state = if problem.repaired { FileState::Repaired } else { FileState::Miscounted };
         self.affects((pool, chunk), (state, ProblemKind::WrongCount))
             .await
     }

@@ -90,9 +90,10 @@ impl Client {
                 }
                 Err(error) => return Err(error.context(shown(path))),
             };
-            let map = match blocks.is_empty() {
-                true => self.map(),
-                false => self.map_with_rows(Epoch::ZERO).await?,
+            let map = if blocks.is_empty() {
+                self.map()
+            } else {
+                self.map_with_rows(Epoch::ZERO).await?
             };
             let blocks = blocks
                 .iter()
@@ -156,9 +157,10 @@ impl Client {
             Detail::Entry => self.lstat(path).await?,
             Detail::Target | Detail::Blocks => self.stat(path).await?,
         };
-        let layout = match attr.has_xattrs {
-            true => self.layouts(&[attr.inode]).await?.pop().flatten(),
-            false => None,
+        let layout = if attr.has_xattrs {
+            self.layouts(&[attr.inode]).await?.pop().flatten()
+        } else {
+            None
         };
         Ok(Description {
             attr,

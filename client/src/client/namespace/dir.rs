@@ -51,10 +51,7 @@ pub struct Dir {
 
 impl Dir {
     pub(crate) fn new(client: Client, dir: InodeId, with_attrs: bool) -> Dir {
-        let detail = match with_attrs {
-            true => Detail::Attrs,
-            false => Detail::Names,
-        };
+        let detail = if with_attrs { Detail::Attrs } else { Detail::Names };
         Dir::with_detail(client, dir, detail)
     }
 

@@ -72,21 +72,22 @@ impl Candidate {
 
     /// The operation that gives it `name` in `to`, and fails if that exists.
     fn restore(&self, to: InodeId, name: &[u8]) -> Op {
-        match self.is_linked {
-            true => Op::Rename {
+        if self.is_linked {
+            Op::Rename {
                 from: self.dir,
                 from_name: name.to_vec(),
                 to,
                 to_name: name.to_vec(),
                 mode: RenameMode::NoReplace,
-            },
-            false => Op::Undelete {
+            }
+        } else {
+            Op::Undelete {
                 dir: self.dir,
                 name: name.to_vec(),
                 at: self.entry.at,
                 to,
                 to_name: name.to_vec(),
-            },
+            }
         }
     }
 }
@@ -289,9 +290,10 @@ impl Client {
                 ops.push(slot.candidates[0].restore(dir, name));
             }
         }
-        let results = match options.dry_run {
-            true => vec![Ok(()); ops.len()],
-            false => self.apply_each(&ops).await?,
+        let results = if options.dry_run {
+            vec![Ok(()); ops.len()]
+        } else {
+            self.apply_each(&ops).await?
         };
         let mut results = results.into_iter();
         for slot in slots.into_values() {

@@ -99,18 +99,14 @@ impl Client {
         let all = self.removed_as(dir, &place.name).await?;
         let is_it = |removed: &&Removed| at.is_none_or(|at| removed.at == at);
         let removed = all.iter().rfind(is_it).ok_or_else(|| {
-            let why = match all.is_empty() {
-                true => "nothing to restore: no file of that name was deleted, or it was deleted too long ago",
-                false => {
-                    "no deleted version has that number: 'quarry undelete list' shows the versions"
-                }
-            };
+            let why = if all.is_empty() {
+"nothing to restore: no file of that name was deleted, or it was deleted too long ago"
+} else {
+"no deleted version has that number: 'quarry undelete list' shows the versions"
+};
             Error::new(Code::NotFound, format!("{}: {why}", shown(path)))
         })?;
-        let target = match to == path {
-            true => place.clone(),
-            false => self.resolve_parent(to).await?,
-        };
+        let target = if to == path { place.clone() } else { self.resolve_parent(to).await? };
         let back = Op::Undelete {
             dir,
             name: removed.name.clone(),

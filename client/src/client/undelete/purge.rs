@@ -146,10 +146,7 @@ impl Client {
                 let bytes = self.kept_bytes(&entry).await?;
                 let op = Op::PurgeRemoved { dir, name, at };
                 let selected = Selected { entry, op, bytes };
-                match is_emptied {
-                    true => visited.emptied.push(selected),
-                    false => now.push(selected),
-                }
+                if is_emptied { visited.emptied.push(selected) } else { now.push(selected) }
             }
         }
         visited.events = self.purge_selected(now, options).await?;
@@ -176,9 +173,10 @@ impl Client {
         options: PurgeOptions,
     ) -> Result<Vec<UndeleteEvent>> {
         let ops: Vec<Op> = selected.iter().map(|one| one.op.clone()).collect();
-        let results = match options.dry_run {
-            true => vec![Ok(()); ops.len()],
-            false => self.apply_each(&ops).await?,
+        let results = if options.dry_run {
+            vec![Ok(()); ops.len()]
+        } else {
+            self.apply_each(&ops).await?
         };
         let mut events = Vec::with_capacity(ops.len());
         for (Selected { entry, bytes, .. }, result) in selected.into_iter().zip(results) {

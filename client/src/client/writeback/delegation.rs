@@ -240,12 +240,13 @@ impl Delegation {
     pub fn origin(&self, act_as: &Option<Arc<Caller>>, creates: bool) -> Origin {
         let is_superuser =
             |of: &Option<Arc<Caller>>| of.as_ref().is_some_and(|caller| caller.superuser);
-        match !creates && is_superuser(act_as) && is_superuser(&self.act_as) {
-            true => self.last_origin(),
-            false => Origin {
+        if !creates && is_superuser(act_as) && is_superuser(&self.act_as) {
+            self.last_origin()
+        } else {
+            Origin {
                 root: self.scope.root,
                 act_as: act_as.clone(),
-            },
+            }
         }
     }
 

@@ -213,10 +213,7 @@ impl Shared {
             let Some((offset, data)) = step.data.clone() else {
                 continue;
             };
-            let weight = match data.len() <= SMALL_CHUNK_LEN_MAX {
-                true => 1,
-                false => STREAM_WEIGHT,
-            };
+            let weight = if data.len() <= SMALL_CHUNK_LEN_MAX { 1 } else { STREAM_WEIGHT };
             let slot = slots.clone().acquire_many_owned(weight).await;
             let link = self.client.context.data();
             uploads.spawn(async move {

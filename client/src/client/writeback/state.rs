@@ -227,10 +227,7 @@ impl State {
 
     /// Sends the caller to the cluster once the queue is settled up to `position`.
     pub fn after<T>(&mut self, position: Position) -> Answer<T> {
-        match self.queue.hurry(position) {
-            true => Answer::Remote,
-            false => Answer::Wait,
-        }
+        if self.queue.hurry(position) { Answer::Remote } else { Answer::Wait }
     }
 
     /// Makes the caller wait until a delegation is returned.
@@ -430,9 +427,10 @@ impl State {
             // A change of names must not overtake the entries before it, so it joins none.
             self.queue.close(node.last);
         }
-        let joins = match node.is_open {
-            true => (node.last, node.is_local),
-            false => (Position::default(), false),
+        let joins = if node.is_open {
+            (node.last, node.is_local)
+        } else {
+            (Position::default(), false)
         };
         let position = self.queue.push(origin, step, joins, now);
         node.last = position;
@@ -515,10 +513,7 @@ impl State {
     /// Makes the caller wait until all delegations are returned.
     pub fn return_all<T>(&mut self) -> Answer<T> {
         (self.delegations.iter_mut()).for_each(Delegation::begin_return);
-        match self.delegations.is_empty() {
-            true => Answer::Remote,
-            false => Answer::Wait,
-        }
+        if self.delegations.is_empty() { Answer::Remote } else { Answer::Wait }
     }
 
     /// Reports the losses that satisfy `is_concerned` to a call of `user`. See [`Reporter`].

@@ -127,9 +127,10 @@ impl Batches {
         if lanes.len() < target.members.len() {
             return None;
         }
-        let long = match data.len() > SHORT_LEN_MAX {
-            true => Some(self.long_chunks.try_acquire_many(data.len() as u32).ok()?),
-            false => None,
+        let long = if data.len() > SHORT_LEN_MAX {
+            Some(self.long_chunks.try_acquire_many(data.len() as u32).ok()?)
+        } else {
+            None
         };
         let chunk = NewChunk {
             pool: target.chunk.pool,

@@ -31,9 +31,12 @@ pub fn evict(dir: &Path, size: u64, now: SystemTime) -> io::Result<(u64, CacheSp
     // From here on, the map has the amounts to delete.
     let mut left = total;
     for (age, sum) in by_age.iter_mut().rev() {
-        let excess = left.zip(capacity, |left, limit| match *age > UNUSED_AGE {
-            true => left.saturating_sub(limit - limit / 8),
-            false => left.saturating_sub(limit),
+        let excess = left.zip(capacity, |left, limit| {
+            if *age > UNUSED_AGE {
+                left.saturating_sub(limit - limit / 8)
+            } else {
+                left.saturating_sub(limit)
+            }
         });
         *sum = excess.zip(*sum, u64::min);
         left = left.minus(*sum);

@@ -370,15 +370,16 @@ impl DiskCache {
         };
         let attempt = || {
             let pending = count(CacheSpace::plus);
-            let written = self
-                .measure()
-                .and_then(|disk| match disk.can_take(pending) {
-                    true => self.write_unit(unit, start, data),
-                    false => Err(io::Error::new(
+            let written = self.measure().and_then(|disk| {
+                if disk.can_take(pending) {
+                    self.write_unit(unit, start, data)
+                } else {
+                    Err(io::Error::new(
                         io::ErrorKind::StorageFull,
                         "its disk is almost full",
-                    )),
-                });
+                    ))
+                }
+            });
             count(CacheSpace::minus);
             written
         };

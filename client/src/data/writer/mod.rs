@@ -464,9 +464,10 @@ impl Runner {
             }
             Err(mut failure) => {
                 failure.is_rotated = target.is_rotated;
-                failure.disk = match failure.is_our_silence() {
-                    true => None,
-                    false => failure.disk.or(Some(target.disk)),
+                failure.disk = if failure.is_our_silence() {
+                    None
+                } else {
+                    failure.disk.or(Some(target.disk))
                 };
                 let broke = matches!(failure.error.code, Code::Disconnected | Code::Unreachable);
                 let prefix = self.shared.core().give_up(broke);
@@ -558,12 +559,12 @@ impl Runner {
             loop {
                 let awaited = self.shared.core().awaits_reply();
                 let next = replies.next();
-                let reply = match awaited {
-                    true if self.is_stripe() => {
-                        with_stall_timeout_up_to(STRIPE_WAIT_MAX, STRIPE_TIMEOUT, moved, next).await
-                    }
-                    true => with_stall_timeout(STALL_TIMEOUT, moved, next).await,
-                    false => tokio::time::timeout(IDLE_POLL, next).await.ok(),
+                let reply = if !awaited {
+                    tokio::time::timeout(IDLE_POLL, next).await.ok()
+                } else if self.is_stripe() {
+                    with_stall_timeout_up_to(STRIPE_WAIT_MAX, STRIPE_TIMEOUT, moved, next).await
+                } else {
+                    with_stall_timeout(STALL_TIMEOUT, moved, next).await
                 };
                 let reply = match reply {
                     Some(Ok(reply)) => reply,

@@ -169,10 +169,7 @@ impl SharedFile {
     pub async fn punch(self: &Arc<Self>, range: Range<u64>, keep_size: bool) -> Result<()> {
         self.check_len(range.end, 0)?;
         self.exclusively(async move |file| {
-            let source = match keep_size {
-                true => Source::Punch,
-                false => Source::Hole,
-            };
+            let source = if keep_size { Source::Punch } else { Source::Hole };
             file.clear(range, source).await
         })
         .await

@@ -120,10 +120,7 @@ impl SharedFile {
             let state = self.state();
             !state.deferred.is_empty() || !state.appended.is_empty()
         };
-        match waits {
-            true => self.sync().await,
-            false => Ok(()),
-        }
+        if waits { self.sync().await } else { Ok(()) }
     }
 
     /// Commits the deferred changes, together with earlier writes if possible. Handle errors as for

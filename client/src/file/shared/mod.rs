@@ -416,9 +416,10 @@ impl SharedFile {
                     continue;
                 }
                 let mut write_back = file.write_back.lock().await;
-                let done = match is_due {
-                    true => file.commit_due(&mut write_back).await,
-                    false => file.send_bulk(&mut write_back).await,
+                let done = if is_due {
+                    file.commit_due(&mut write_back).await
+                } else {
+                    file.send_bulk(&mut write_back).await
                 };
                 if let Err(error) = done
                     && !file.stall_or_lose(&mut write_back, &error)

@@ -96,10 +96,7 @@ impl Overlay {
 
 /// Copies the remainder of a piece if it is the smaller part, so that it does not pin the whole allocation.
 fn own(rest: Bytes, whole: usize) -> Bytes {
-    match rest.len() < whole / 2 {
-        true => Bytes::copy_from_slice(&rest),
-        false => rest,
-    }
+    if rest.len() < whole / 2 { Bytes::copy_from_slice(&rest) } else { rest }
 }
 
 #[cfg(test)]

@@ -78,10 +78,7 @@ impl SharedFile {
     pub(super) async fn send_bulk(&self, write_back: &mut WriteBack) -> Result<()> {
         self.send(write_back, RUN_LEN).await?;
         let are_few = self.state().dirty.fresh_len() < FRESH_DUE;
-        match are_few {
-            true => Ok(()),
-            false => self.send(write_back, 1).await,
-        }
+        if are_few { Ok(()) } else { self.send(write_back, 1).await }
     }
 
     /// Sends the runs of fresh data that are at least `least` bytes long. After an error, the caller must call
@@ -100,10 +97,12 @@ impl SharedFile {
         let lens = runs.iter().map(|run| run.end - run.start);
         let short_len: u64 = lens.filter(|len| *len <= COALESCED_WRITE_LEN_MAX).sum();
         // A few writes keep their own chunks, which can grow, and which an overwrite frees.
-        let coalesced_len_max = match self.state().is_block_device {
-            true => SMALL_CHUNK_LEN_MAX as u64 / 2,
-            false if short_len >= LARGE_COALESCED_LEN_MIN as u64 => COALESCED_WRITE_LEN_MAX,
-            false => 0,
+        let coalesced_len_max = if self.state().is_block_device {
+            SMALL_CHUNK_LEN_MAX as u64 / 2
+        } else if short_len >= LARGE_COALESCED_LEN_MIN as u64 {
+            COALESCED_WRITE_LEN_MAX
+        } else {
+            0
         };
         for run in runs {
             if self.state().dirty.is_in_flight(&run) {

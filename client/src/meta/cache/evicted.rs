@@ -53,9 +53,10 @@ impl Evicted {
     /// Takes up to `count` of the oldest items.
     pub fn take(&self, count: usize) -> Vec<Item> {
         let mut queue = lock(&self.queue);
-        match queue.len() > count {
-            true => queue.drain(..count).collect(),
-            false => std::mem::take(&mut *queue).into(),
+        if queue.len() > count {
+            queue.drain(..count).collect()
+        } else {
+            std::mem::take(&mut *queue).into()
         }
     }
 

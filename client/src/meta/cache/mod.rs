@@ -193,9 +193,10 @@ impl SharedCache {
 
     /// Returns the generation to record before sending a request, or `None` if its reply cannot be cached.
     pub fn generation(&self) -> Option<CacheGeneration> {
-        match self.is_enabled.load(Ordering::Relaxed) {
-            true => self.entries().generation(Instant::now()),
-            false => None,
+        if self.is_enabled.load(Ordering::Relaxed) {
+            self.entries().generation(Instant::now())
+        } else {
+            None
         }
     }
 

@@ -37,10 +37,7 @@ pub(super) async fn run(meta: &MetaLink, handler: &dyn InvalidationHandler) {
             }
             sleep(PAUSE).await;
         }
-        match is_last {
-            true => sleep(CHECK_EVERY).await,
-            false => tokio::task::yield_now().await,
-        }
+        if is_last { sleep(CHECK_EVERY).await } else { tokio::task::yield_now().await }
     }
 }
 

@@ -389,9 +389,10 @@ impl Replay {
 
     /// The inode that has the name of an entry now.
     async fn existing(&self, entry: &Entry) -> Result<Option<Attr>> {
-        match entry.may_exist {
-            true => if_found(self.writer.client.lookup(entry.parent, &entry.name).await),
-            false => Ok(None),
+        if entry.may_exist {
+            if_found(self.writer.client.lookup(entry.parent, &entry.name).await)
+        } else {
+            Ok(None)
         }
     }
 

@@ -74,9 +74,10 @@ impl Swap {
         let away = match self.there {
             None => None,
             Some((FileKind::Directory, has_snapshots)) if has_snapshots || !removes_trees => {
-                return vec![match self.comes {
-                    true => rename(&self.copy, &self.place, RenameMode::Exchange),
-                    false => rename(&self.place, &self.copy, RenameMode::NoReplace),
+                return vec![if self.comes {
+                    rename(&self.copy, &self.place, RenameMode::Exchange)
+                } else {
+                    rename(&self.place, &self.copy, RenameMode::NoReplace)
                 }];
             }
             Some((FileKind::Directory, _)) => Some(Op::RemoveTree {
@@ -209,9 +210,10 @@ impl Client {
                 && there.kind == FileKind::Directory
             {
                 let mut settled = Box::pin(present.irreplaceable(there.inode)).await?;
-                let private = match reopens {
-                    true => HashMap::new(),
-                    false => Box::pin(private(self, &attr, there)).await?,
+                let private = if reopens {
+                    HashMap::new()
+                } else {
+                    Box::pin(private(self, &attr, there)).await?
                 };
                 let mut more = present
                     .with_ancestors(there.inode, private.keys().copied().collect())
@@ -257,10 +259,7 @@ impl Client {
         aside: &[u8],
         transfer: &Arc<Transfer>,
     ) -> Result<()> {
-        let purpose = match path == to {
-            true => Purpose::RestoreInPlace,
-            false => Purpose::RestoreElsewhere,
-        };
+        let purpose = if path == to { Purpose::RestoreInPlace } else { Purpose::RestoreElsewhere };
         if attr.kind != FileKind::Directory {
             return restore_file(self, path, attr, aside, purpose, transfer).await;
         }
@@ -325,10 +324,10 @@ impl Client {
         transfer: &Arc<Transfer>,
     ) -> Result<Option<Replaced>> {
         let present = self.live();
-        let (holder, (aside, aside_name)) = match Box::pin(present.copies_beside(to, there)).await?
-        {
-            true => (there.parent, aside(above(to))),
-            false => (there.inode, aside(to)),
+        let (holder, (aside, aside_name)) = if Box::pin(present.copies_beside(to, there)).await? {
+            (there.parent, aside(above(to)))
+        } else {
+            (there.inode, aside(to))
         };
         let mut reopened = Reopened::default();
         let mut narrowed = Narrowed::default();

@@ -151,10 +151,7 @@ async fn receive(
     buffers: &Arc<ReadBuffers>,
     rest: Range<u32>,
 ) -> Result<DataFrame> {
-    let len = match rest.len() <= FRAME_LEN_MAX + BLOCK_LEN {
-        true => rest.len(),
-        false => FRAME_LEN_MAX,
-    };
+    let len = if rest.len() <= FRAME_LEN_MAX + BLOCK_LEN { rest.len() } else { FRAME_LEN_MAX };
     let (crcs, data) = if len <= SMALL_READ_LEN_MAX as usize {
         // A short frame must not pin a buffer of full size.
         let mut bytes = vec![0; len];

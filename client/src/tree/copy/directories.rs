@@ -193,14 +193,15 @@ impl Context {
         let mkdir = |entry: &Entry| {
             let (parent, name) = (entry.parent, entry.name.clone());
             let (mode, shard) = (self.open_mode(&entry.attr), entry.attr.inode.shard());
-            match self.keeps_shards {
-                true => Op::MkdirInShard {
+            if self.keeps_shards {
+                Op::MkdirInShard {
                     parent,
                     name,
                     mode,
                     shard,
-                },
-                false => Op::Mkdir { parent, name, mode },
+                }
+            } else {
+                Op::Mkdir { parent, name, mode }
             }
         };
         let made = self.each(below.iter().map(mkdir).collect()).await;

@@ -431,9 +431,10 @@ impl Context {
         let (copy, mut tries) = (unnamed.inode, 1);
         loop {
             self.refresh_attr(&mut file.entry.attr).await?;
-            let filled = match file.moves_data {
-                true => Box::pin(self.copy_data(file, unnamed, upload)).await,
-                false => self.share_all(file, copy).await,
+            let filled = if file.moves_data {
+                Box::pin(self.copy_data(file, unnamed, upload)).await
+            } else {
+                self.share_all(file, copy).await
             };
             match filled {
                 Err(error) if error.code == Code::Changed && tries < TRIES_MAX => tries += 1,

@@ -121,9 +121,10 @@ fn copy_file_boxed<'a>(
             let progress = &transfer.progress;
             note_found(progress, &attr);
             progress.walk_done.store(true, Ordering::Relaxed);
-            let first = match has_hard_links(&attr) && keep_names {
-                true => transfer.copy_of(client.view(), attr.inode),
-                false => None,
+            let first = if has_hard_links(&attr) && keep_names {
+                transfer.copy_of(client.view(), attr.inode)
+            } else {
+                None
             };
             let present = client.live();
             let place = match attr.kind {
@@ -438,9 +439,10 @@ impl Copy {
         }
         self.entries.extend(listed.entries.into_iter().rev());
         let ancestors = listing.ancestors.clone();
-        match listed.has_more {
-            true => self.listings.push(listing),
-            false => self.unlisted -= 1,
+        if listed.has_more {
+            self.listings.push(listing)
+        } else {
+            self.unlisted -= 1
         }
         for made in listed.directories.into_iter().rev() {
             self.enter(made, &ancestors);
@@ -492,9 +494,10 @@ impl Copy {
     }
 
     fn enter(&mut self, made: Made, above: &[InodeId]) {
-        let ancestors = match self.context.transfer.copy_rules.follow_links {
-            true => [above, &[made.attr.inode]].concat(),
-            false => Vec::new(),
+        let ancestors = if self.context.transfer.copy_rules.follow_links {
+            [above, &[made.attr.inode]].concat()
+        } else {
+            Vec::new()
         };
         self.unlisted += 1;
         self.listings.push(Listing {

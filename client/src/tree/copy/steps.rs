@@ -64,15 +64,12 @@ mod tests {
         let mut steps = Steps::new(size);
         while let Some((offset, len)) = steps.next() {
             let records = records_end.min(offset + len).saturating_sub(offset) / 10;
-            let outcome = match records > 1_000 {
-                true => {
-                    refused += 1;
-                    too_big()
-                }
-                false => {
-                    done.push((offset, len));
-                    Ok(())
-                }
+            let outcome = if records > 1_000 {
+                refused += 1;
+                too_big()
+            } else {
+                done.push((offset, len));
+                Ok(())
             };
             steps.handle((offset, len), outcome).unwrap();
         }

@@ -181,9 +181,10 @@ impl Downloader<'_> {
 
     /// Fetches the metadata that belongs to `attr`.
     pub(super) async fn saved(&self, attr: &Attr) -> Result<Saved> {
-        let xattrs = match attr.has_xattrs {
-            true => Box::pin(self.client.xattrs_inode(attr, xattrs::is_portable)).await?,
-            false => Vec::new(),
+        let xattrs = if attr.has_xattrs {
+            Box::pin(self.client.xattrs_inode(attr, xattrs::is_portable)).await?
+        } else {
+            Vec::new()
         };
         Ok(Saved {
             xattrs,
@@ -259,9 +260,10 @@ impl Downloader<'_> {
             progress.bytes.fetch_sub(read, Ordering::Relaxed);
         }
         let written = written?;
-        match reader.is_all_of(version) {
-            true => Ok((Copied::File(written.len), written.mismatches)),
-            false => Err(changed(&name)),
+        if reader.is_all_of(version) {
+            Ok((Copied::File(written.len), written.mismatches))
+        } else {
+            Err(changed(&name))
         }
     }
 

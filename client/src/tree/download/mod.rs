@@ -258,10 +258,7 @@ impl Context {
         let Directory { attr, local, .. } = directory;
         let downloader = self.downloader();
         let bare = downloader.saved_without_xattrs(attr);
-        let saved = match may_ask {
-            true => downloader.saved(attr).await,
-            false => Ok(bare.clone()),
-        };
+        let saved = if may_ask { downloader.saved(attr).await } else { Ok(bare.clone()) };
         let mismatches = local::apply(local, saved.as_ref().unwrap_or(&bare))?;
         saved.and(self.transfer.report_mismatches(local, mismatches))
     }

@@ -39,9 +39,10 @@ pub fn check_replaceable(
         return Err(Error::new(Code::Exists, text));
     }
     let (found, what) = kind_of(there);
-    match found == FileKind::File || found == kind {
-        true => Ok(()),
-        false => Err(in_the_way(path, what)),
+    if found == FileKind::File || found == kind {
+        Ok(())
+    } else {
+        Err(in_the_way(path, what))
     }
 }
 
@@ -232,10 +233,7 @@ pub fn make_directory(path: &Path) -> Result<()> {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             let there = path.symlink_metadata();
             let there = there.map_err(|error| local_error(path, "stat", error))?;
-            match there.is_dir() {
-                true => Ok(()),
-                false => Err(in_the_way(path, kind_of(&there).1)),
-            }
+            if there.is_dir() { Ok(()) } else { Err(in_the_way(path, kind_of(&there).1)) }
         }
         other => other.map_err(|error| local_error(path, "create", error)),
     }
@@ -247,9 +245,10 @@ pub fn make_directory(path: &Path) -> Result<()> {
 /// As chmod(2).
 pub fn reopen(directory: &Path) -> io::Result<()> {
     let mode = directory.metadata()?.mode();
-    match mode & OWNER_ALL == OWNER_ALL {
-        true => Ok(()),
-        false => std::fs::set_permissions(directory, Permissions::from_mode(mode | OWNER_ALL)),
+    if mode & OWNER_ALL == OWNER_ALL {
+        Ok(())
+    } else {
+        std::fs::set_permissions(directory, Permissions::from_mode(mode | OWNER_ALL))
     }
 }
 
@@ -303,9 +302,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("file");
         std::fs::write(&path, "old").unwrap();
-        let unsupported = |at: &Path| match at.exists() {
-            true => Err(Errno::EXIST.into()),
-            false => Err(Errno::PERM.into()),
+        let unsupported = |at: &Path| {
+            if at.exists() { Err(Errno::EXIST.into()) } else { Err(Errno::PERM.into()) }
         };
         create(&path, true, unsupported).unwrap_err();
         link(&path, &path, true).unwrap();

@@ -231,16 +231,18 @@ fn cause(refusal: Option<io::Error>) -> String {
 }
 
 fn xattr_mismatch(name: &[u8], is_wanted: bool, error: &io::Error) -> Mismatch {
-    match is_unsupported(error) {
-        true if is_acl(name) => Mismatch {
+    if !is_unsupported(error) {
+        Mismatch::unchanged(name, is_wanted, error)
+    } else if is_acl(name) {
+        Mismatch {
             refused: false,
             ..Mismatch::rejected(name, "the file system does not support ACLs")
-        },
-        true => Mismatch::new(
+        }
+    } else {
+        Mismatch::new(
             Aspect::XattrSupport,
             "the file system does not support extended attributes; skipping them",
-        ),
-        false => Mismatch::unchanged(name, is_wanted, error),
+        )
     }
 }
 

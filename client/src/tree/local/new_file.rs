@@ -293,9 +293,10 @@ impl NewFile {
             self.journal = None;
             let _ = std::fs::remove_file(journal_of(&self.temporary));
         }
-        match replace {
-            true => std::fs::rename(&self.temporary, &self.target)?,
-            false => rename_no_replace(&self.temporary, &self.target)?,
+        if replace {
+            std::fs::rename(&self.temporary, &self.target)?
+        } else {
+            rename_no_replace(&self.temporary, &self.target)?
         }
         // Closing it here keeps that system call off the runtime's threads.
         self.file = None;

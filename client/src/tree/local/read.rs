@@ -81,11 +81,12 @@ enum Rest {
 impl Cursor {
     /// Closes the file at its end, so that small files that wait for their upload hold no descriptors.
     fn into_rest(self) -> Rest {
-        match self.ended {
-            true => Rest::Ended {
+        if self.ended {
+            Rest::Ended {
                 changed: self.changed,
-            },
-            false => Rest::More(Box::new(self)),
+            }
+        } else {
+            Rest::More(Box::new(self))
         }
     }
 
@@ -188,10 +189,7 @@ impl Cursor {
             }
         }
         self.at += bytes.len() as u64;
-        Ok(match bytes.is_empty() {
-            true => Step::End,
-            false => Step::Data(bytes.into()),
-        })
+        Ok(if bytes.is_empty() { Step::End } else { Step::Data(bytes.into()) })
     }
 }
 

@@ -57,9 +57,10 @@ pub(crate) fn open_locked(path: &Path) -> io::Result<File> {
     let flags = OFlags::RDWR | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
     file.try_lock()?;
-    match has_name(&file, path) {
-        true => Ok(file),
-        false => Err(io::ErrorKind::WouldBlock.into()),
+    if has_name(&file, path) {
+        Ok(file)
+    } else {
+        Err(io::ErrorKind::WouldBlock.into())
     }
 }
 

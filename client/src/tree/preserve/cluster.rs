@@ -282,9 +282,10 @@ impl Settler {
             if options.user && present.uid != wanted.uid
                 || options.group && present.gid != wanted.gid
             {
-                let cause = match self.is_restore {
-                    true => "only an admin can restore ownership",
-                    false => "only an admin can set another user, or a group that is not one's own",
+                let cause = if self.is_restore {
+                    "only an admin can restore ownership"
+                } else {
+                    "only an admin can set another user, or a group that is not one's own"
                 };
                 let owner = Mismatch::owner(
                     (present.uid.0, present.gid.0),
@@ -340,9 +341,10 @@ async fn take<'a>(
         };
         let is_rejected = matches!(error.kind(), Kind::Posix(_)) && error.code != Code::Stale;
         let owner = some.iter().find(|step| matches!(step, Step::Owner(..)));
-        return match is_denial(&error) || is_rejected && !is_attribute(&some[0]) {
-            true => Ok(Some((owner.unwrap_or(&some[0]), error))),
-            false => Err(error),
+        return if is_denial(&error) || is_rejected && !is_attribute(&some[0]) {
+            Ok(Some((owner.unwrap_or(&some[0]), error)))
+        } else {
+            Err(error)
         };
     }
     Ok(None)

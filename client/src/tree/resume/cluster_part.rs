@@ -95,9 +95,10 @@ impl<'a> Parts<'a> {
     pub(super) async fn create(&self) -> Result<Part> {
         let reply = self.client.read(Read::Policy { dir: self.dir }).await?;
         let policy = expect_reply!(reply, ReadReply::Policy(policy) => policy, "a policy")?;
-        let holder = match policy.undelete < KEPT_SECONDS {
-            true => Some(self.make_holder().await?),
-            false => None,
+        let holder = if policy.undelete < KEPT_SECONDS {
+            Some(self.make_holder().await?)
+        } else {
+            None
         };
         let (parent, name) = (holder.unwrap_or(self.dir), || self.name.clone());
         let mut ops = vec![

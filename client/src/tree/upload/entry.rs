@@ -91,9 +91,10 @@ impl Uploader<'_> {
                 }
             }
         }
-        let made = match meta.is_file() {
-            true => Some(self.file(entry).await?),
-            false => Box::pin(self.node(entry)).await?,
+        let made = if meta.is_file() {
+            Some(self.file(entry).await?)
+        } else {
+            Box::pin(self.node(entry)).await?
         };
         let Some((attr, key, mismatches)) = made else {
             let why = "only a superuser can upload a device";

@@ -61,9 +61,12 @@ fn put_one<'a>(
         progress.walk_done.store(true, Ordering::Relaxed);
         let stored = async {
             let meta = tokio::fs::metadata(local).await;
-            let meta = meta.and_then(|meta| match meta.is_file() {
-                true => Ok(meta),
-                false => Err(io::Error::other("not a regular file")),
+            let meta = meta.and_then(|meta| {
+                if meta.is_file() {
+                    Ok(meta)
+                } else {
+                    Err(io::Error::other("not a regular file"))
+                }
             });
             let meta = meta.map_err(|error| local_error(local, "read", error))?;
             Progress::add(&progress.bytes_total, meta.len());

@@ -166,12 +166,11 @@ impl Upload {
         let mut below = Vec::new();
         for (path, meta, origin) in listed.directories {
             let ours = origin.filter(|(of, _)| *of == cluster);
-            match ours.is_some_and(|(_, inode)| self.destinations.contains(&inode)) {
-                true => {
-                    let error = into_itself(shown(&child_path(&parent.remote, &name_of(&path))));
-                    self.fail(path, error);
-                }
-                false => below.push((path, meta)),
+            if ours.is_some_and(|(_, inode)| self.destinations.contains(&inode)) {
+                let error = into_itself(shown(&child_path(&parent.remote, &name_of(&path))));
+                self.fail(path, error);
+            } else {
+                below.push((path, meta))
             }
         }
         if !below.is_empty() {

@@ -179,9 +179,10 @@ impl FrameSink for Sink {
                 // The writer may be gone.
                 let _gone = replies.send(ack);
             };
-            match late.is_zero() {
-                true => acknowledging.await,
-                false => drop(tokio::spawn(acknowledging)),
+            if late.is_zero() {
+                acknowledging.await
+            } else {
+                drop(tokio::spawn(acknowledging))
             }
             Ok(())
         })

@@ -661,10 +661,7 @@ impl Meta {
                 {
                     let target = self.node(link.inode)?.target.clone();
                     path.truncate(path.len() - name.len());
-                    path = match target.starts_with(b"/") {
-                        true => target,
-                        false => [path, target].concat(),
-                    };
+                    path = if target.starts_with(b"/") { target } else { [path, target].concat() };
                     (parent, name, attr) = self.walk(&path)?;
                 }
                 if attr.is_none() {

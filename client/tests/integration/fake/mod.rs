@@ -360,9 +360,10 @@ impl Transport for Fake {
     fn link_info(&self, to: &Peer) -> Option<LinkInfo> {
         let state = self.state();
         Some(LinkInfo {
-            revision: match state.faults.first_release.contains(&to.server) {
-                true => Revision::V1,
-                false => Revision::V2,
+            revision: if state.faults.first_release.contains(&to.server) {
+                Revision::V1
+            } else {
+                Revision::V2
             },
             round_trip: state.faults.round_trip,
         })

@@ -215,9 +215,10 @@ async fn a_reader_does_not_wait_for_the_last_replica_of_a_replaced_chunk() {
         writing.sync().await.unwrap();
         fake.state().chunks.retain(|place, _| !old.contains(place));
         fake.state().reads.clear();
-        match hangs {
-            true => fake.state().faults.slow = [(disk, Duration::from_secs(3_600))].into(),
-            false => fake.state().faults.dead = [disk].into(),
+        if hangs {
+            fake.state().faults.slow = [(disk, Duration::from_secs(3_600))].into()
+        } else {
+            fake.state().faults.dead = [disk].into()
         }
 
         // In virtual time this allows for hedged reads, but for no stall timeout and no periodic check.

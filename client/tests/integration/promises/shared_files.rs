@@ -361,11 +361,10 @@ async fn random_operations_match_a_vector() {
                     let bytes = vec![random.random::<u8>() | 1; len];
                     let end = model.len();
                     put(&mut model, end, &bytes);
-                    match random.random() {
-                        true => file.append_deferred(bytes.into()).await.unwrap(),
-                        false => {
-                            assert_eq!(file.append(bytes.into()).await.unwrap(), end as u64);
-                        }
+                    if random.random() {
+                        file.append_deferred(bytes.into()).await.unwrap()
+                    } else {
+                        assert_eq!(file.append(bytes.into()).await.unwrap(), end as u64);
                     }
                 }
                 90..94 => {

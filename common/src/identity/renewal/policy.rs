@@ -41,9 +41,10 @@ impl Stored {
         }
         let is_valid = (stored.not_before..=stored.not_after).contains(&now);
         let is_newer = (stored.issued, stored.not_after) > (current.issued, current.not_after);
-        match is_valid && (is_newer || now > current.not_after) {
-            true => Stored::Reissued,
-            false => Stored::Unrelated,
+        if is_valid && (is_newer || now > current.not_after) {
+            Stored::Reissued
+        } else {
+            Stored::Unrelated
         }
     }
 }
@@ -73,9 +74,10 @@ impl Schedule {
 
     /// Notes an attempt, whatever its result, or a new identity. `is_due` describes the certificate afterwards.
     pub(super) fn handle_attempt(&mut self, is_due: bool, now: Instant) {
-        match is_due {
-            true => (self.asked_at, self.pause) = (now, self.backoff.next_delay()),
-            false => *self = Schedule::new(now),
+        if is_due {
+            (self.asked_at, self.pause) = (now, self.backoff.next_delay())
+        } else {
+            *self = Schedule::new(now)
         }
     }
 }

@@ -44,11 +44,12 @@ pub fn check_address(what: &str, text: &str) -> Result<()> {
             .split_once(':')
             .is_some_and(|(host, port)| is_host(host) && is_port(port)),
     };
-    match can_be_dialled {
-        true => Ok(()),
-        false => refuse(
+    if can_be_dialled {
+        Ok(())
+    } else {
+        refuse(
             "is invalid: expected HOST:PORT with a port from 1 to 65535, such as 'store-1.example.org:7420' or '[2001:db8::7]:7420'",
-        ),
+        )
     }
 }
 

@@ -118,9 +118,10 @@ impl ClusterMap {
         changes.servers.extend(own.map(|(id, _)| *id));
         changes.disks = disks;
         let part = TopologyDiff::new(topology, &changes);
-        match is_complete {
-            true => diff.update.topology = Some(part.changed),
-            false => diff.topology = Some(part),
+        if is_complete {
+            diff.update.topology = Some(part.changed)
+        } else {
+            diff.topology = Some(part)
         }
         Ok(diff)
     }

@@ -82,9 +82,10 @@ impl Acceptor {
             let (acceptor, quic, sockets) = (Arc::clone(&acceptor), quic.clone(), sockets.clone());
             task::spawn(async move {
                 while let Some(incoming) = quic.accept().await {
-                    match sockets.open_connections() < CONNECTIONS_MAX {
-                        true => acceptor.begin_handshake(incoming),
-                        false => incoming.refuse(),
+                    if sockets.open_connections() < CONNECTIONS_MAX {
+                        acceptor.begin_handshake(incoming)
+                    } else {
+                        incoming.refuse()
                     }
                 }
             })

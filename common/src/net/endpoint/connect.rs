@@ -137,10 +137,7 @@ impl Endpoint {
         let mut process = [0; 8];
         let is_sent = welcome.read_exact(&mut process).await.is_ok();
         let process = is_sent.then(|| ProcessNumber(u64::from_le_bytes(process)));
-        let hello = match greets {
-            true => Some(Hello::read(&mut welcome).await?),
-            false => None,
-        };
+        let hello = if greets { Some(Hello::read(&mut welcome).await?) } else { None };
         let connection = Connection::new(quic, credential, hello, process, None);
         self.inner.gate.admit(&connection)?;
         if peer.role == Role::Dataserver {

@@ -80,9 +80,10 @@ impl AsyncUdpSocket for Udp {
             let _drained = self.io().try_io(Interest::READABLE, || {
                 count = self.state().recv(self.io().into(), buffers, meta)?;
                 // Unused buffers prove that the socket is empty, which saves the call that would find out.
-                match count < buffers.len() {
-                    true => Err(io::ErrorKind::WouldBlock.into()),
-                    false => Ok(()),
+                if count < buffers.len() {
+                    Err(io::ErrorKind::WouldBlock.into())
+                } else {
+                    Ok(())
                 }
             });
         }

@@ -125,11 +125,12 @@ impl BulkReader {
     /// # Errors
     /// `Malformed`: more data follows. `Disconnected`: the stream broke.
     pub async fn read_end(&mut self) -> Result<()> {
-        match self.held.is_empty() && !self.refill().await? {
-            true => Ok(()),
-            false => Err(Error::malformed(
+        if self.held.is_empty() && !self.refill().await? {
+            Ok(())
+        } else {
+            Err(Error::malformed(
                 "unexpected data after the end of the stream",
-            )),
+            ))
         }
     }
 
@@ -161,10 +162,7 @@ fn ended_early(missing: usize) -> Error {
 }
 
 fn code_of(malformed: bool) -> EndCode {
-    match malformed {
-        true => EndCode::Malformed,
-        false => EndCode::Done,
-    }
+    if malformed { EndCode::Malformed } else { EndCode::Done }
 }
 
 /// Writes one direction of a bulk stream.

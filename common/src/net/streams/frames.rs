@@ -166,11 +166,12 @@ impl FrameWriter {
 /// # Errors
 /// `Bug`: the payload is too long, which the code that built it should have prevented.
 pub fn check_len(payload_len: usize) -> Result<()> {
-    match payload_len <= MESSAGE_LEN_MAX {
-        true => Ok(()),
-        false => Err(Error::bug(format!(
+    if payload_len <= MESSAGE_LEN_MAX {
+        Ok(())
+    } else {
+        Err(Error::bug(format!(
             "a message of {payload_len} bytes is longer than {MESSAGE_LEN_MAX}"
-        ))),
+        )))
     }
 }
 

@@ -90,11 +90,12 @@ where
             .await
             .map_err(|error| Error::new(Code::Disconnected, stream_failure(&error)))?;
         let Some(piece) = piece else {
-            return match reader.is_between_frames() {
-                true => Ok(()),
-                false => Err(Error::malformed(
+            return if reader.is_between_frames() {
+                Ok(())
+            } else {
+                Err(Error::malformed(
                     "the stream ended in the middle of a request",
-                )),
+                ))
             };
         };
         reader.push(piece.bytes);

@@ -58,10 +58,7 @@ impl TcpReceiver {
             Error::new(Code::Unreachable, text)
         })?;
         stream.set_nodelay(true).map_err(failed)?;
-        let buffer_len = match ticket.encrypted {
-            true => ENCRYPTED_BUFFER_LEN,
-            false => CLEAR_BUFFER_LEN,
-        };
+        let buffer_len = if ticket.encrypted { ENCRYPTED_BUFFER_LEN } else { CLEAR_BUFFER_LEN };
         let mut socket = BufReader::with_capacity(buffer_len, Socket::new(stream, received));
         socket.write_all(&ticket.secret).await.map_err(failed)?;
         let handshake = Box::pin(TlsConnector::from(Arc::new(config)).connect(name, socket));
@@ -83,10 +80,7 @@ impl TcpReceiver {
     }
 
     fn input(&mut self) -> &mut (dyn AsyncRead + Send + Unpin) {
-        match self.encrypted {
-            true => &mut *self.tls,
-            false => self.tls.get_mut().0,
-        }
+        if self.encrypted { &mut *self.tls } else { self.tls.get_mut().0 }
     }
 
     /// Sends a request and returns the reply. The caller must receive all its frames before the next request.

@@ -44,9 +44,10 @@ impl Dns {
         }
         let hosts = self.hosts.lock().unwrap();
         let address = |host: &&str| SocketAddr::new(host.parse().unwrap(), 0);
-        match hosts.is_empty() {
-            true => Err(std::io::Error::other("SERVFAIL")),
-            false => Ok(hosts.iter().map(address).collect()),
+        if hosts.is_empty() {
+            Err(std::io::Error::other("SERVFAIL"))
+        } else {
+            Ok(hosts.iter().map(address).collect())
         }
     }
 }

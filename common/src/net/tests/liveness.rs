@@ -131,49 +131,46 @@ async fn relay(to: SocketAddr, faulty: Faulty, repeats_every: Duration) -> Socke
         loop {
             let fault = || *faulty.lock().unwrap();
             tokio::select! {
-                received = outside.recv_from(&mut *ours) => {
-                    let (len, from) = received.unwrap();
-                    // Probes come from another address, and carry a reserved version.
-                    let is_ours = ours[1..5] != [0x1a, 0x2a, 0x3a, 0x4a];
-                    let passes = match fault() {
-                        Fault::None | Fault::Late { .. } => true,
-                        Fault::All => false,
-                        Fault::Connection => !is_ours,
-                    };
-                    if !passes {
-                        continue;
-                    }
-                    let to = match is_ours {
-                        true => {
-                            us = from;
-                            Arc::clone(&inside)
+                            received = outside.recv_from(&mut *ours) => {
+                                let (len, from) = received.unwrap();
+                                // Probes come from another address, and carry a reserved version.
+                                let is_ours = ours[1..5] != [0x1a, 0x2a, 0x3a, 0x4a];
+                                let passes = match fault() {
+                                    Fault::None | Fault::Late { .. } => true,
+                                    Fault::All => false,
+                                    Fault::Connection => !is_ours,
+                                };
+                                if !passes {
+                                    continue;
+                                }
+                                let to = if is_ours {
+            us = from;
+                                        Arc::clone(&inside)
+            } else {
+            stranger = from;
+                                        Arc::clone(&aside)
+            };
+                                let late = match fault() {
+                                    Fault::Late { by, aside } if is_ours || aside => by,
+                                    _ => Duration::ZERO,
+                                };
+                                let datagram = ours[..len].to_vec();
+                                tokio::spawn(async move {
+                                    tokio::time::sleep(late).await;
+                                    to.send(&datagram).await.unwrap();
+                                });
+                                continue;
+                            }
+                            received = aside.recv(&mut *answer) => {
+                                outside.send_to(&answer[..received.unwrap()], stranger).await.unwrap();
+                                continue;
+                            }
+                            received = inside.recv(&mut *theirs) => {
+                                theirs_len = received.unwrap();
+                                if fault() == Fault::Connection { continue }
+                            }
+                            _ = again.tick() => if fault() != Fault::All { continue },
                         }
-                        false => {
-                            stranger = from;
-                            Arc::clone(&aside)
-                        }
-                    };
-                    let late = match fault() {
-                        Fault::Late { by, aside } if is_ours || aside => by,
-                        _ => Duration::ZERO,
-                    };
-                    let datagram = ours[..len].to_vec();
-                    tokio::spawn(async move {
-                        tokio::time::sleep(late).await;
-                        to.send(&datagram).await.unwrap();
-                    });
-                    continue;
-                }
-                received = aside.recv(&mut *answer) => {
-                    outside.send_to(&answer[..received.unwrap()], stranger).await.unwrap();
-                    continue;
-                }
-                received = inside.recv(&mut *theirs) => {
-                    theirs_len = received.unwrap();
-                    if fault() == Fault::Connection { continue }
-                }
-                _ = again.tick() => if fault() != Fault::All { continue },
-            }
             outside.send_to(&theirs[..theirs_len], us).await.unwrap();
         }
     });

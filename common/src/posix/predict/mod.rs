@@ -137,9 +137,10 @@ impl Inode {
         // Even a superuser cannot execute a file that has no execute bit.
         let runs = want & 1 == 0 || self.is_directory() || self.attr.mode & 0o111 != 0;
         let acl = self.acl(ACCESS);
-        match runs && self.ownership().permits(caller, acl.as_ref(), want) {
-            true => Ok(()),
-            false => Err(self.error(Code::AccessDenied, "permission denied")),
+        if runs && self.ownership().permits(caller, acl.as_ref(), want) {
+            Ok(())
+        } else {
+            Err(self.error(Code::AccessDenied, "permission denied"))
         }
     }
 
@@ -168,9 +169,10 @@ impl Inode {
     /// `NotDirectory`, `AccessDenied`; `NotPermitted` because of the sticky bit.
     pub fn check_remove(&self, caller: &Caller, victim: &Inode) -> Result<()> {
         self.check_change_names(caller)?;
-        match self.ownership().is_sticky_for(caller) && !victim.ownership().is_owned_by(caller) {
-            true => Err(victim.error(Code::NotPermitted, "its directory is sticky")),
-            false => Ok(()),
+        if self.ownership().is_sticky_for(caller) && !victim.ownership().is_owned_by(caller) {
+            Err(victim.error(Code::NotPermitted, "its directory is sticky"))
+        } else {
+            Ok(())
         }
     }
 
@@ -252,10 +254,7 @@ impl Inode {
 
     /// The inode loses a name. A directory must be empty.
     pub fn unlinked(&mut self, time: Nanos) {
-        self.attr.links = match self.is_directory() {
-            true => 0,
-            false => self.attr.links.saturating_sub(1),
-        };
+        self.attr.links = if self.is_directory() { 0 } else { self.attr.links.saturating_sub(1) };
         if self.attr.links == 0 {
             self.attr.parent = self.attr.inode;
         }

@@ -125,10 +125,11 @@ impl Inode {
             return Ok(());
         }
         self.check_may_set(caller, name)?;
-        match self.forget_xattr(name) {
-            true => self.attr.ctime = time,
-            false if matches!(name, ACCESS | DEFAULT) => {}
-            false => return Err(self.no_attribute()),
+        if self.forget_xattr(name) {
+            self.attr.ctime = time
+        } else if matches!(name, ACCESS | DEFAULT) {
+        } else {
+            return Err(self.no_attribute());
         }
         Ok(())
     }
@@ -175,9 +176,10 @@ impl Inode {
     fn check_space_for(&self, name: &[u8]) -> Result<()> {
         let others = self.xattrs.keys().filter(|other| other.as_slice() != name);
         let listed: usize = others.map(|other| other.len() + 1).sum();
-        match listed + name.len() < XATTR_LEN_MAX {
-            true => Ok(()),
-            false => Err(self.error(Code::TooBig, "it has too many attributes")),
+        if listed + name.len() < XATTR_LEN_MAX {
+            Ok(())
+        } else {
+            Err(self.error(Code::TooBig, "it has too many attributes"))
         }
     }
 

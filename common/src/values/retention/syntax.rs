@@ -104,9 +104,10 @@ impl Retention {
             let count = term.strip_suffix(['h', 'd', 'w', 'm', 'y']);
             count.is_some_and(|count| count.parse::<usize>().is_ok_and(|count| count > 0))
         };
-        match text.split(',').all(is_released) {
-            true => FeatureLevel::V1,
-            false => FeatureLevel::V2,
+        if text.split(',').all(is_released) {
+            FeatureLevel::V1
+        } else {
+            FeatureLevel::V2
         }
     }
 }

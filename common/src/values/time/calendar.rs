@@ -120,9 +120,10 @@ impl<'a> Fields<'a> {
             Err(Problem::Syntax) => {
                 let is_abbreviation = (3..=5).contains(&word.len())
                     && word.bytes().all(|byte| byte.is_ascii_uppercase());
-                match is_abbreviation || word.contains('/') {
-                    true => set(&mut self.zone, word),
-                    false => Err(Problem::Syntax),
+                if is_abbreviation || word.contains('/') {
+                    set(&mut self.zone, word)
+                } else {
+                    Err(Problem::Syntax)
                 }
             }
             Err(problem) => Err(problem),

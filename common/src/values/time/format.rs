@@ -19,8 +19,9 @@ fn format_in(time: Nanos, zone: &TimeZone, format: &str) -> String {
     let stamp = time.timestamp();
     let civil = zone.to_datetime(stamp);
     let text = civil.strftime(format).to_string();
-    match zone.to_ambiguous_timestamp(civil).is_ambiguous() {
-        true => text + &format_offset(zone.to_offset(stamp)),
-        false => text,
+    if zone.to_ambiguous_timestamp(civil).is_ambiguous() {
+        text + &format_offset(zone.to_offset(stamp))
+    } else {
+        text
     }
 }

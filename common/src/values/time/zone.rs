@@ -71,9 +71,10 @@ pub(super) fn parse_offset(text: &str) -> Result<Offset, Problem> {
         Some(("-", digits)) => (-1, digits),
         _ => return Err(Problem::Syntax),
     };
-    let parts: Vec<&str> = match is_digits(digits) && digits.len() == 4 {
-        true => vec![&digits[..2], &digits[2..]],
-        false => digits.split(':').collect(),
+    let parts: Vec<&str> = if is_digits(digits) && digits.len() == 4 {
+        vec![&digits[..2], &digits[2..]]
+    } else {
+        digits.split(':').collect()
     };
     if parts.len() > 3 || parts.iter().any(|part| !is_digits(part) || part.len() > 2) {
         return Err(Problem::Syntax);

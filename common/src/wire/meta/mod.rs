@@ -221,9 +221,10 @@ impl MetaBody {
     #[doc(hidden)]
     pub fn map(query: &MapQuery, has_diffs: bool) -> MetaBody {
         let MapQuery { since, from, .. } = *query;
-        match has_diffs {
-            true => MetaBody::MapDiff(query.clone()),
-            false => MetaBody::Map { since, from },
+        if has_diffs {
+            MetaBody::MapDiff(query.clone())
+        } else {
+            MetaBody::Map { since, from }
         }
     }
 

@@ -98,10 +98,13 @@ impl Disk {
         };
         match reading::verify(&shared.path_of(name, &entry), name, &entry) {
             Ok(()) => replica::unmark(shared, name).map(|()| true),
-            Err(error) if is_of_chunk(&error) => match self.is_shortened(&claim, &entry, needed) {
-                true => replica::unmark(shared, name).map(|()| true),
-                false => Ok(false),
-            },
+            Err(error) if is_of_chunk(&error) => {
+                if self.is_shortened(&claim, &entry, needed) {
+                    replica::unmark(shared, name).map(|()| true)
+                } else {
+                    Ok(false)
+                }
+            }
             Err(error) => Err(error),
         }
     }

@@ -141,10 +141,12 @@ pub fn inspect(path: &Path) -> Result<State> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let paths = DiskPaths::of(path);
             let was_disk = paths.chunks.exists() && paths.segments.exists();
-            Ok(match is_empty(path)? {
-                true => State::Empty,
-                false if was_disk => State::Nameless,
-                false => State::Foreign,
+            Ok(if is_empty(path)? {
+                State::Empty
+            } else if was_disk {
+                State::Nameless
+            } else {
+                State::Foreign
             })
         }
         Err(error) => Err(io_error("read", &file, error)),
@@ -303,9 +305,10 @@ pub fn nameless(path: &Path) -> Error {
 
 /// Instructions for replacing a disk whose data is lost.
 pub fn replacing(path: &Path) -> String {
-    let kept = match path.join(SERVER_DIRECTORY).exists() {
-        true => format!(" (except for '{SERVER_DIRECTORY}')"),
-        false => String::new(),
+    let kept = if path.join(SERVER_DIRECTORY).exists() {
+        format!(" (except for '{SERVER_DIRECTORY}')")
+    } else {
+        String::new()
     };
     format!(
         "if that is not possible, empty the directory{kept} and start the dataserver with '--replace-disk {}': \

@@ -21,9 +21,10 @@ impl Removed {
     /// Records a removal.
     pub fn note(&mut self, name: ChunkName) {
         let has_room = self.names.len() < REMOVED_MAX || self.names.contains_key(&name);
-        match has_room {
-            true => drop(self.names.insert(name, self.flushes)),
-            false => self.more = Some(self.flushes),
+        if has_room {
+            drop(self.names.insert(name, self.flushes))
+        } else {
+            self.more = Some(self.flushes)
         }
     }
 

@@ -44,10 +44,7 @@ impl Tracking<'_> {
     /// Begins or ends tracking, also for later starts.
     pub fn switch(&self, on: bool) -> Result<()> {
         let _no_change_meanwhile = lock(&self.0.counts);
-        self.write(|batch| match on {
-            true => batch.put(TRACKING, b""),
-            false => batch.delete(TRACKING),
-        })?;
+        self.write(|batch| if on { batch.put(TRACKING, b"") } else { batch.delete(TRACKING) })?;
         self.0.is_tracking.store(on, Ordering::Release);
         Ok(())
     }

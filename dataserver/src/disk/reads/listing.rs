@@ -29,11 +29,14 @@ impl Disk {
             None => (false, shared.index.get(name)?.map(Arc::new)),
         };
         // A bad copy is still reported as bad while repair has it open to replace it.
-        let state = match shared.is_bad(name) {
-            true => ChunkState::SetAside,
-            false if open => ChunkState::Open,
-            false if entry.is_some() => ChunkState::Sealed,
-            false => return Ok(None),
+        let state = if shared.is_bad(name) {
+            ChunkState::SetAside
+        } else if open {
+            ChunkState::Open
+        } else if entry.is_some() {
+            ChunkState::Sealed
+        } else {
+            return Ok(None);
         };
         Ok(Some(ChunkInfo::new(entry.as_deref(), state)))
     }
@@ -56,10 +59,7 @@ impl Disk {
         });
         let sealed = shared.index.entries().map(|item| {
             let (name, entry) = item?;
-            let state = match shared.is_bad(name) {
-                true => ChunkState::SetAside,
-                false => ChunkState::Sealed,
-            };
+            let state = if shared.is_bad(name) { ChunkState::SetAside } else { ChunkState::Sealed };
             Ok((name, ChunkInfo::new(Some(&entry), state)))
         });
         open.map(Ok).chain(quarantine).chain(sealed)
@@ -108,10 +108,7 @@ impl Disk {
                 len: brief.len,
                 crc: brief.crc,
                 state: ChunkState::Sealed,
-                kind: match brief.small {
-                    true => ChunkKind::Small,
-                    false => ChunkKind::File,
-                },
+                kind: if brief.small { ChunkKind::Small } else { ChunkKind::File },
             };
             let known = found.entry((name.order(), name.chunk)).or_insert(info);
             // A sealed chunk that is claimed for a move, replacement or deletion is listed as sealed while it has

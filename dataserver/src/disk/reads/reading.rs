@@ -206,9 +206,10 @@ pub fn verify(path: &Path, name: ChunkName, entry: &Entry) -> Result<()> {
         Entry::Small { len, crc, at, .. } => {
             forget(u64::from(*at), *len + RecordHead::LEN as u32);
             let bytes = read_record(&file, name, *len, *crc, *at)?;
-            match Crc::of(&bytes) == *crc {
-                true => Ok(()),
-                false => Err(bad(name, "does not match its checksum".into())),
+            if Crc::of(&bytes) == *crc {
+                Ok(())
+            } else {
+                Err(bad(name, "does not match its checksum".into()))
             }
         }
     }
@@ -297,9 +298,10 @@ pub fn check_record(
         len,
         crc,
     };
-    match RecordHead::decode(record, expected.nonce, u64::from(at)) == Some(expected) {
-        true => Ok(expected),
-        false => Err(bad(name, "has a damaged record".into())),
+    if RecordHead::decode(record, expected.nonce, u64::from(at)) == Some(expected) {
+        Ok(expected)
+    } else {
+        Err(bad(name, "has a damaged record".into()))
     }
 }
 

@@ -83,10 +83,7 @@ impl Disk {
         // It is read even then, because an unreadable one may hold chunks that the index has never seen. For a retired
         // one, a scrub has already searched the index and dealt with each record.
         let is_salvaged = live == 0 && shared.retired.contains(segment);
-        let moved = match is_salvaged {
-            true => Moved::All { busy: 0 },
-            false => self.move_live(segment)?,
-        };
+        let moved = if is_salvaged { Moved::All { busy: 0 } } else { self.move_live(segment)? };
         let left = shared.index.live_in(segment);
         match moved {
             // Another task is deleting or replacing a chunk. The next pass retries.

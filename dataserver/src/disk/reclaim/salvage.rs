@@ -141,9 +141,12 @@ impl Disk {
         if (data.len(), Crc::of(&data)) != (len as usize, crc) {
             return Ok(false);
         }
-        let create = move || match is_absent(&disk.0.shared, name)? {
-            true => disk.create_copy(name.pool, name.chunk, len).map(Some),
-            false => Ok(None),
+        let create = move || {
+            if is_absent(&disk.0.shared, name)? {
+                disk.create_copy(name.pool, name.chunk, len).map(Some)
+            } else {
+                Ok(None)
+            }
         };
         let Some(mut writer) = blocking(create).await? else {
             return Ok(false);

@@ -150,9 +150,10 @@ pub fn examine(path: &Path, owner: Owner) -> Result<FileState> {
         // truncate the file then, so that an operator can still recover the rest.
         let was_longer = records.first().is_some_and(|first| first.len > prefix.len);
         return Ok(
-            match was_longer || has_damaged_record(&front) || Footer::is_hinted(&end) {
-                true => FileState::Part(prefix.entry()),
-                false => FileState::Open(prefix),
+            if was_longer || has_damaged_record(&front) || Footer::is_hinted(&end) {
+                FileState::Part(prefix.entry())
+            } else {
+                FileState::Open(prefix)
             },
         );
     }

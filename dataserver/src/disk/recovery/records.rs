@@ -176,9 +176,10 @@ mod tests {
             let end = at + part.len();
             // Fill the buffer even on failure, to check that the caller discards it.
             part.copy_from_slice(&bytes[at..end]);
-            match at < bad.end && bad.start < end {
-                true => Err(rustix::io::Errno::IO.into()),
-                false => Ok(()),
+            if at < bad.end && bad.start < end {
+                Err(rustix::io::Errno::IO.into())
+            } else {
+                Ok(())
             }
         };
         let mut left = vec![7; bytes.len()];

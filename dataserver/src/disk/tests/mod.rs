@@ -168,12 +168,13 @@ fn same(found: impl AsRef<[u8]>, expected: impl AsRef<[u8]>) {
 }
 
 fn check(part: &ChunkData) -> Result<()> {
-    match checksum::blocks(&part.data) == part.crcs {
-        true => Ok(()),
-        false => Err(Error::new(
+    if checksum::blocks(&part.data) == part.crcs {
+        Ok(())
+    } else {
+        Err(Error::new(
             Code::ChecksumMismatch,
             "a block does not verify",
-        )),
+        ))
     }
 }
 

@@ -64,13 +64,12 @@ impl Disk {
         shared.check_repair_space(u64::from(len))?;
         // A file is always replaced by a file, so that one rename makes the switch atomic.
         let has_file = shared.chunk_path(name).exists();
-        let kind = match len as usize <= SMALL_CHUNK_LEN_MAX && !has_file {
-            true => Kind::Small(BytesMut::with_capacity(len as usize)),
-            false => {
-                let claim = self.claim_copy(name)?;
-                let shared = Arc::clone(shared);
-                Kind::File(ChunkWriter::start(shared, claim, len, Purpose::Copy, None)?)
-            }
+        let kind = if len as usize <= SMALL_CHUNK_LEN_MAX && !has_file {
+            Kind::Small(BytesMut::with_capacity(len as usize))
+        } else {
+            let claim = self.claim_copy(name)?;
+            let shared = Arc::clone(shared);
+            Kind::File(ChunkWriter::start(shared, claim, len, Purpose::Copy, None)?)
         };
         Ok(CopyWriter {
             disk: self.clone(),
@@ -106,12 +105,13 @@ impl Disk {
         if is_superfluous(&self.0.shared, name, len, crc)? {
             return Ok(None);
         }
-        match self.0.shared.chunk_path(name).exists() {
-            true => Err(Error::new(
+        if self.0.shared.chunk_path(name).exists() {
+            Err(Error::new(
                 Code::Busy,
                 format!("{name} was stored as a file in the meantime"),
-            )),
-            false => Ok(Some(claim)),
+            ))
+        } else {
+            Ok(Some(claim))
         }
     }
 }

@@ -177,10 +177,8 @@ impl SegmentWriter {
         let mut admitted = Vec::with_capacity(batch.len());
         for write in batch {
             let unused = || self.shared.check_unused(write.claim.name());
-            let refused = match write.replaces {
-                true => None,
-                false => space.clone().and_then(|()| unused()).err(),
-            };
+            let refused =
+                if write.replaces { None } else { space.clone().and_then(|()| unused()).err() };
             match refused {
                 None => {
                     write.claim.open();
@@ -323,14 +321,16 @@ impl Active {
         let _taken = rustix::fs::fadvise(&file, self.at, len, rustix::fs::Advice::DontNeed);
         let mut found = vec![0; bytes.len()];
         file.read_exact_at(&mut found, self.at).map_err(failed)?;
-        match found == bytes {
-            true => Ok(()),
-            false if !self.file.is_in_place() => Err(failed(std::io::ErrorKind::NotFound.into())),
-            false => Err(shared.health.fail(format!(
+        if found == bytes {
+            Ok(())
+        } else if !self.file.is_in_place() {
+            Err(failed(std::io::ErrorKind::NotFound.into()))
+        } else {
+            Err(shared.health.fail(format!(
                 "{} does not contain the data written to it at offset {}",
                 path.display(),
                 self.at
-            ))),
+            )))
         }
     }
 }

@@ -43,9 +43,10 @@ fn span(source: Source, from: Option<ChunkId>, next: Option<ChunkId>) -> Range<P
 
 /// The orders that the chunks in a span can have.
 fn orders(span: &Range<Position>) -> RangeInclusive<u64> {
-    match span.start.0 == span.end.0 {
-        true => span.start.1..=span.end.1,
-        false => 0..=u64::MAX,
+    if span.start.0 == span.end.0 {
+        span.start.1..=span.end.1
+    } else {
+        0..=u64::MAX
     }
 }
 

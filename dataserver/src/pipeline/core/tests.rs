@@ -49,10 +49,7 @@ fn received(place: HopPosition, len: u32, seal: bool) -> (Core, SyncPoint) {
 
 fn head(point: SyncPoint) -> Head {
     let SyncPoint { len, crc, seal } = point;
-    match seal {
-        true => Head::Seal { len, crc },
-        false => Head::Flush { len, crc },
-    }
+    if seal { Head::Seal { len, crc } } else { Head::Flush { len, crc } }
 }
 
 fn ack(point: SyncPoint, macs: Vec<MemberMac>) -> WriteReply {
@@ -321,10 +318,7 @@ impl Chain {
     }
 
     fn standing(&self, hop: usize) -> AckPermit {
-        match self.stale[hop] {
-            true => Err(old_map()),
-            false => Ok(key(hop as u32 + 1)),
-        }
+        if self.stale[hop] { Err(old_map()) } else { Ok(key(hop as u32 + 1)) }
     }
 
     fn step(&mut self, hop: usize, event: u32) {
@@ -417,10 +411,7 @@ fn nothing_is_acknowledged_that_is_not_durable_everywhere_whatever_the_order() {
         };
         for _ in 0..600 {
             let rare = faults && random.random_ratio(1, 60);
-            let event = match rare {
-                true => random.random_range(10..12),
-                false => random.random_range(0..10),
-            };
+            let event = if rare { random.random_range(10..12) } else { random.random_range(0..10) };
             chain.step(random.random_range(0..3), event);
             chain.check();
         }

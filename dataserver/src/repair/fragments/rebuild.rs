@@ -176,10 +176,7 @@ impl Sources<'_> {
             erasure::rebuild(self, trailer, wanted.index, at, len).await
         };
         // If the copy may succeed later, the fragment is not lost.
-        let cause = |error| match is_final(&not_copied) {
-            true => error,
-            false => not_copied,
-        };
+        let cause = |error| if is_final(&not_copied) { error } else { not_copied };
         computing.await.map_err(cause)
     }
 }

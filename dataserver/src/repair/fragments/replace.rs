@@ -38,9 +38,12 @@ pub async fn repair(
         Ok::<_, Error>(records.into_iter().find(|record| record.chunk == chunk))
     };
     // A quarantined fragment waits for garbage collection, or for the commit of its conversion.
-    let unreferenced = || match disk.bad_copies().contains(&name) {
-        true => RepairOutcome::Nobodys,
-        false => RepairOutcome::Done,
+    let unreferenced = || {
+        if disk.bad_copies().contains(&name) {
+            RepairOutcome::Nobodys
+        } else {
+            RepairOutcome::Done
+        }
     };
     let Some(record) = look_up().await? else {
         return Ok(unreferenced());

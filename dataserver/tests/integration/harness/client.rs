@@ -234,10 +234,7 @@ impl Writing {
 
     pub async fn point(&mut self, seal: bool) -> Result<()> {
         let (len, crc) = (self.len, self.crc);
-        let head = match seal {
-            true => Head::Seal { len, crc },
-            false => Head::Flush { len, crc },
-        };
+        let head = if seal { Head::Seal { len, crc } } else { Head::Flush { len, crc } };
         self.writer
             .write(Bytes::copy_from_slice(&head.encode()))
             .await

@@ -21,9 +21,10 @@ impl Endpoint {
     /// Listens at a path, in place of any other mounter.
     pub fn take(path: &Path) -> io::Result<Endpoint> {
         if fs::symlink_metadata(path).is_ok_and(|about| about.file_type().is_socket()) {
-            match is_listening(&previous(path)) {
-                true => fs::remove_file(path)?,
-                false => fs::rename(path, previous(path))?,
+            if is_listening(&previous(path)) {
+                fs::remove_file(path)?
+            } else {
+                fs::rename(path, previous(path))?
             }
         }
         Endpoint::new(socket::listen(path)?, path)
@@ -52,9 +53,10 @@ impl Endpoint {
 
     /// Returns the path to the previous mounter, if that still runs. Release 0.3.0 does not reclaim it.
     pub fn release(self) -> io::Result<()> {
-        match self.is_current() && is_listening(&previous(&self.path)) {
-            true => fs::rename(previous(&self.path), &self.path),
-            false => Ok(()),
+        if self.is_current() && is_listening(&previous(&self.path)) {
+            fs::rename(previous(&self.path), &self.path)
+        } else {
+            Ok(())
         }
     }
 }

@@ -16,9 +16,10 @@ const MEMBERS: &str = "cgroup.procs";
 /// Opens the mounts' cgroup in each hierarchy. Version 2 has one at `root`, and version 1 has several below it.
 fn open_cgroups(root: &Path) -> io::Result<Vec<File>> {
     let below = fs::read_dir(root)?.map(|entry| Ok(entry?.path()));
-    let mut hierarchies = match root.join(MEMBERS).exists() {
-        true => vec![root.to_owned()],
-        false => below.collect::<io::Result<_>>()?,
+    let mut hierarchies = if root.join(MEMBERS).exists() {
+        vec![root.to_owned()]
+    } else {
+        below.collect::<io::Result<_>>()?
     };
     hierarchies.retain(|dir| dir.join(MEMBERS).exists());
     if hierarchies.is_empty() {

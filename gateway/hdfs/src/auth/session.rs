@@ -63,13 +63,14 @@ fn invalid_token() -> RemoteError {
 }
 
 fn check_expiry(identifier: &Identifier) -> Result<()> {
-    match Nanos::now() < identifier.expiry() {
-        true => Ok(()),
-        false => Err(Class::InvalidToken.error(format!(
+    if Nanos::now() < identifier.expiry() {
+        Ok(())
+    } else {
+        Err(Class::InvalidToken.error(format!(
             "the token of '{}' expired at {:.0}: get a new one with 'quarry gateway hdfs token'",
             identifier.owner,
             identifier.expiry().timestamp()
-        ))),
+        )))
     }
 }
 

@@ -7,10 +7,7 @@ pub(crate) fn put_number(out: &mut Vec<u8>, number: i64) {
     if (-112..=127).contains(&number) {
         return out.push(number as u8);
     }
-    let (base, magnitude) = match number < 0 {
-        true => (-120, !number),
-        false => (-112, number),
-    };
+    let (base, magnitude) = if number < 0 { (-120, !number) } else { (-112, number) };
     let bytes = &magnitude.to_be_bytes()[magnitude.leading_zeros() as usize / 8..];
     out.push((base - bytes.len() as i64) as u8);
     out.extend_from_slice(bytes);

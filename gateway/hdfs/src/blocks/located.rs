@@ -137,9 +137,10 @@ impl<'a> Selection<'a> {
         Selection {
             attr,
             block_size,
-            indices: match offset < end {
-                true => offset / block_size..end.div_ceil(block_size),
-                false => 0..0,
+            indices: if offset < end {
+                offset / block_size..end.div_ceil(block_size)
+            } else {
+                0..0
             },
         }
     }

@@ -77,9 +77,10 @@ impl BlockToken {
         let earliest = revoked_until.unsigned_abs() / 1_000 + 1;
         self.expires_at = self.expires_at.max(earliest + LIFETIME_SECONDS);
         // Gateways of release 0.2.0, which cannot be secured, read only the bare layout.
-        let identifier = match gateway.config.is_secured() {
-            true => self.encode_for_handshake(),
-            false => self.encode(),
+        let identifier = if gateway.config.is_secured() {
+            self.encode_for_handshake()
+        } else {
+            self.encode()
         };
         Token {
             password: gateway.signer.sign(&identifier).to_vec(),

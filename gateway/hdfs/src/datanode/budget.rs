@@ -67,17 +67,19 @@ impl Budget {
 
     /// Waits for memory for a packet, if it needs a permit.
     pub async fn for_packet(&self, len: usize) -> Option<Permit> {
-        match len > FREE_LEN {
-            true => Some(self.large_packets.acquire(self.share, len).await),
-            false => None,
+        if len > FREE_LEN {
+            Some(self.large_packets.acquire(self.share, len).await)
+        } else {
+            None
         }
     }
 
     /// Waits until a commit of `len` bytes may start. Small ones, such as the flushes of a log, never wait.
     pub async fn for_upload(&self, len: usize) -> Option<Permit> {
-        match len > FREE_LEN {
-            true => Some(self.uploads.acquire(self.share, 1).await),
-            false => None,
+        if len > FREE_LEN {
+            Some(self.uploads.acquire(self.share, 1).await)
+        } else {
+            None
         }
     }
 

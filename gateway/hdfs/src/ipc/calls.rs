@@ -131,10 +131,7 @@ impl Intake<'_> {
             let len = frame::read_len(reader, limits.request_len);
             let len = self.unless_stalled(len).await?;
             let own_memory = acquire(&self.request_memory, len).await;
-            let shared_len = match len > SMALL_LEN {
-                true => len.min(limits.request_memory),
-                false => 0,
-            };
+            let shared_len = if len > SMALL_LEN { len.min(limits.request_memory) } else { 0 };
             let memory = [
                 own_memory,
                 acquire(&self.shared.request_memory, shared_len).await,

@@ -25,9 +25,10 @@ pub(super) async fn run<B: Backend>(
     let mut preamble = [0; 7];
     streams.reader.read_exact(&mut preamble).await?;
     let wrapped_len_max = (limits.request_len + HANDSHAKE_LEN_MAX) as usize;
-    let authenticated = match uses_sasl(preamble)? {
-        true => negotiation::run(backend, streams, wrapped_len_max).await?,
-        false => None,
+    let authenticated = if uses_sasl(preamble)? {
+        negotiation::run(backend, streams, wrapped_len_max).await?
+    } else {
+        None
     };
     let context = Frame::expect(&mut streams.reader, CONTEXT_ID)
         .await?

@@ -67,12 +67,13 @@ fn encode(message: &RpcSasl) -> Vec<u8> {
 }
 
 fn token_of(message: RpcSasl, state: SaslState) -> Result<Vec<u8>, Close> {
-    match message.state == state as i32 {
-        true => Ok(message.token.unwrap_or_default()),
-        false => Err(Close::violation(
+    if message.state == state as i32 {
+        Ok(message.token.unwrap_or_default())
+    } else {
+        Err(Close::violation(
             SASL_ID,
             format!("expected the SASL state {state:?}"),
-        )),
+        ))
     }
 }
 

@@ -51,9 +51,10 @@ impl Backend for Mock {
     }
 
     async fn check(&self, _: &mut &'static str) -> Result<()> {
-        match self.is_revoked.load(SeqCst) {
-            true => Err(Class::InvalidToken.error("revoked")),
-            false => Ok(()),
+        if self.is_revoked.load(SeqCst) {
+            Err(Class::InvalidToken.error("revoked"))
+        } else {
+            Ok(())
         }
     }
 
@@ -194,9 +195,10 @@ impl Peer {
         self.0.read_exact(&mut bytes).await.unwrap();
         let mut bytes = Bytes::from(bytes);
         let header = RpcResponseHeader::decode_length_delimited(&mut bytes).unwrap();
-        let len = match header.status == RpcStatus::Success as i32 {
-            true => prost::decode_length_delimiter(&mut bytes).unwrap(),
-            false => 0,
+        let len = if header.status == RpcStatus::Success as i32 {
+            prost::decode_length_delimiter(&mut bytes).unwrap()
+        } else {
+            0
         };
         assert_eq!(len, bytes.len());
         (header, bytes)
@@ -423,11 +425,12 @@ proptest! {
         with_sasl: bool,
         damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
     ) {
-        let start = match with_sasl {
-            true => [b"hrpc\x09\0\xdf".to_vec(), sasl(SaslState::Negotiate, "", None),
-                sasl(SaslState::Initiate, "SIMPLE", None), context("anna", None)].concat(),
-            false => login("anna", None),
-        };
+        let start = if with_sasl {
+[b"hrpc\x09\0\xdf".to_vec(), sasl(SaslState::Negotiate, "", None),
+                sasl(SaslState::Initiate, "SIMPLE", None), context("anna", None)].concat()
+} else {
+login("anna", None)
+};
         let mut bytes = [start, call(1, "whoami"), framed(PING_ID, &[]), call(2, "key")].concat();
         for (index, byte) in damage {
             *index.get_mut(&mut bytes) = byte;

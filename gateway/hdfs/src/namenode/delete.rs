@@ -17,10 +17,7 @@ pub(super) async fn delete(call: &Call, request: DeleteRequest) -> Result<Delete
         }
         return Ok(DeleteResponse { result: false });
     }
-    let what = match request.recursive {
-        true => Removal::Tree,
-        false => Removal::FileOrEmptyDirectory,
-    };
+    let what = if request.recursive { Removal::Tree } else { Removal::FileOrEmptyDirectory };
     let result = match remove(call, &path, what).await {
         Ok(()) => true,
         Err(error)

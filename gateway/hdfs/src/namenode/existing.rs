@@ -42,9 +42,10 @@ impl ExistingDirectories {
     pub fn record(&mut self, path: &[u8], existed: bool) {
         let (slot, hash) = slot_and_hash(path);
         if std::mem::replace(&mut self.recent[slot], hash) != hash {
-            self.score = match existed {
-                true => SCORE_MAX.min(self.score + 2),
-                false => self.score.saturating_sub(1),
+            self.score = if existed {
+                SCORE_MAX.min(self.score + 2)
+            } else {
+                self.score.saturating_sub(1)
             };
         }
     }

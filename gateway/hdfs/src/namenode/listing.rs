@@ -122,9 +122,10 @@ async fn describe(
         None => blocks::layouts(client, &attrs).await?,
     };
     let files: Vec<_> = attrs.into_iter().zip(layouts).collect();
-    let locations = match is_located && !files.is_empty() {
-        true => blocks::located_listing(call, client, &files).await?,
-        false => vec![None; files.len()],
+    let locations = if is_located && !files.is_empty() {
+        blocks::located_listing(call, client, &files).await?
+    } else {
+        vec![None; files.len()]
     };
     let more = page.more || locations.len() < files.len();
     let mut statuses = Vec::with_capacity(locations.len());

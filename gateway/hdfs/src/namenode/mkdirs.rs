@@ -39,9 +39,10 @@ pub(super) async fn mkdirs(call: &Call, request: MkdirsRequest) -> Result<Mkdirs
     let mode = new_mode(&request.masked, request.unmasked.as_ref());
     let parents = request.create_parent;
     let reads_first = lock(known).is_likely(&path);
-    let result = match reads_first {
-        true => None,
-        false => direct::apply(call, &path, Change::Mkdir { mode, parents }).await,
+    let result = if reads_first {
+        None
+    } else {
+        direct::apply(call, &path, Change::Mkdir { mode, parents }).await
     };
     let existed = match result {
         Some(Err(error)) if error.code == Code::Exists => return Err(not_a_directory(&request)),
@@ -64,9 +65,10 @@ fn not_a_directory(request: &MkdirsRequest) -> RemoteError {
 /// Whether the directory exists. Fails if its path rules out creating it.
 async fn exists(call: &Call, request: &MkdirsRequest, path: &[u8]) -> Result<bool> {
     let found = links::resolve_entry(&call.client, path).await;
-    let entry = match request.create_parent {
-        true => paths::if_present(found)?.and_then(|found| found.attr),
-        false => found?.attr,
+    let entry = if request.create_parent {
+        paths::if_present(found)?.and_then(|found| found.attr)
+    } else {
+        found?.attr
     };
     let existing = match entry {
         Some(link) if link.kind == FileKind::Symlink => {

@@ -194,9 +194,10 @@ pub(super) async fn lookup_with_page(
         blocks,
         listing,
     };
-    Ok(match is_folder {
-        true => has_folder.then_some(Node::SnapshotFolder(found)),
-        false => Some(Node::Entry(found)),
+    Ok(if is_folder {
+        has_folder.then_some(Node::SnapshotFolder(found))
+    } else {
+        Some(Node::Entry(found))
     })
 }
 

@@ -47,10 +47,7 @@ pub(super) async fn rename(call: &Call, request: RenameRequest) -> Result<Rename
     {
         let existing = paths::if_present(call.client.stat(&to).await)?;
         let is_directory = existing.is_some_and(|attr| attr.kind == FileKind::Directory);
-        let to = match is_directory {
-            true => byte_path::join(&to, name),
-            false => to,
-        };
+        let to = if is_directory { byte_path::join(&to, name) } else { to };
         if to == from {
             let result = entry(call, &from).await?.is_some();
             return Ok(RenameResponse { result });
@@ -84,12 +81,11 @@ pub(super) async fn rename2(call: &Call, request: Rename2Request) -> Result<Rena
         error.code,
         Code::Changed | Code::Invalid | Code::NotEmpty | Code::IsDirectory | Code::NotDirectory
     );
-    let error = match is_conflict {
-        true => {
-            let (source, target) = (entry(call, &from).await?, entry(call, &to).await?);
-            explain(error, from == to, source.as_ref(), target.as_ref())
-        }
-        false => error.into(),
+    let error = if is_conflict {
+        let (source, target) = (entry(call, &from).await?, entry(call, &to).await?);
+        explain(error, from == to, source.as_ref(), target.as_ref())
+    } else {
+        error.into()
     };
     Err(error.context(format!("cannot rename {} to {}", request.src, request.dst)))
 }

@@ -109,9 +109,10 @@ pub(super) async fn list_xattrs(
     request: ListXattrsRequest,
 ) -> Result<ListXattrsResponse> {
     let found = paths::find(call, &request.src).await?;
-    let names = match found.attr.has_xattrs {
-        true => found.client.list_xattr_inode(found.attr.inode).await?,
-        false => Vec::new(),
+    let names = if found.attr.has_xattrs {
+        found.client.list_xattr_inode(found.attr.inode).await?
+    } else {
+        Vec::new()
     };
     let xattrs = names.iter().filter_map(|name| visible(name)).collect();
     Ok(ListXattrsResponse { xattrs })

@@ -18,11 +18,12 @@ const LIST_LEN_MAX: usize = 4_096;
     reason = "prost has no other constructor, and its version is pinned"
 )]
 pub(super) fn check_list_len<T>(list: &[T]) -> Result<(), prost::DecodeError> {
-    match list.len() < LIST_LEN_MAX {
-        true => Ok(()),
-        false => Err(prost::DecodeError::new(format!(
+    if list.len() < LIST_LEN_MAX {
+        Ok(())
+    } else {
+        Err(prost::DecodeError::new(format!(
             "a list has more than {LIST_LEN_MAX} entries"
-        ))),
+        )))
     }
 }
 

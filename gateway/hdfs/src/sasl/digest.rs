@@ -35,9 +35,10 @@ impl DigestChallenge {
     pub fn to_bytes(&self, realm: &str) -> Vec<u8> {
         let qop: Vec<_> = self.levels.iter().map(|level| level.qop()).collect();
         let (nonce, qop) = (&self.nonce, qop.join(","));
-        let ciphers = match self.levels.contains(&Protection::Privacy) {
-            true => r#"cipher="3des,rc4","#,
-            false => "",
+        let ciphers = if self.levels.contains(&Protection::Privacy) {
+            r#"cipher="3des,rc4","#
+        } else {
+            ""
         };
         format!(r#"realm="{realm}",nonce="{nonce}",qop="{qop}",charset=utf-8,{ciphers}algorithm=md5-sess"#).into_bytes()
     }

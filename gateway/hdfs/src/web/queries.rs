@@ -93,9 +93,10 @@ pub(super) async fn list(request: Request) -> Result<Response> {
                 .await
                 .map_err(|error| error.message)?;
         }
-        Ok(Some(match next.partial_listing.is_empty() {
-            true => (text + "]}}", None),
-            false => (text, Some((next, ",", request))),
+        Ok(Some(if next.partial_listing.is_empty() {
+            (text + "]}}", None)
+        } else {
+            (text, Some((next, ",", request)))
         }))
     });
     Ok(([(CONTENT_TYPE, JSON)], Body::from_stream(pages)).into_response())

@@ -158,9 +158,10 @@ async fn route(mut request: Request, head: &Parts, body: Body) -> Result<Respons
                 transfer::check_readable(&request).await?;
             }
             let url = data_url::new(&request, head).await?;
-            Ok(match wants_url {
-                true => json(&json!({ "Location": url })),
-                false => (StatusCode::TEMPORARY_REDIRECT, [(LOCATION, url)]).into_response(),
+            Ok(if wants_url {
+                json(&json!({ "Location": url }))
+            } else {
+                (StatusCode::TEMPORARY_REDIRECT, [(LOCATION, url)]).into_response()
             })
         }
         ("PUT", "CREATE") | ("POST", "APPEND") => {

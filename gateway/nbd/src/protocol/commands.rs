@@ -233,10 +233,7 @@ impl Request {
                 let mut body = ALLOCATION_ID.to_be_bytes().to_vec();
                 for extent in extents {
                     body.put_u32(extent.len.min(self.len.into()) as u32);
-                    body.put_u32(match extent.is_data {
-                        true => 0,
-                        false => STATE_HOLE_OF_ZEROS,
-                    });
+                    body.put_u32(if extent.is_data { 0 } else { STATE_HOLE_OF_ZEROS });
                 }
                 (self.chunk(CHUNK_BLOCK_STATUS, &body, 0), Vec::new())
             }

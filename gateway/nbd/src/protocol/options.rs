@@ -224,9 +224,10 @@ impl Replies {
             OPT_SET_META_CONTEXT => ALLOCATION_ID,
             _ => 0,
         };
-        match is_match {
-            true => self.with(REP_META_CONTEXT, &[&id.to_be_bytes(), ALLOCATION]),
-            false => self,
+        if is_match {
+            self.with(REP_META_CONTEXT, &[&id.to_be_bytes(), ALLOCATION])
+        } else {
+            self
         }
     }
 
@@ -256,10 +257,11 @@ pub(crate) fn export_name_reply(
 /// Encodes the size and the transmission flags.
 fn describe(export: Export, extensions: Extensions) -> Vec<u8> {
     let mut flags = FLAG_HAS_FLAGS | FLAG_SEND_FLUSH;
-    flags |= match export.is_read_only {
-        true => FLAG_READ_ONLY | FLAG_CAN_MULTI_CONN,
+    flags |= if export.is_read_only {
+        FLAG_READ_ONLY | FLAG_CAN_MULTI_CONN
+    } else {
         // A writer gets one connection: nothing in the protocol tells its second one from another writer's first.
-        false => FLAG_SEND_FUA | FLAG_SEND_TRIM | FLAG_SEND_WRITE_ZEROES | FLAG_SEND_FAST_ZERO,
+        FLAG_SEND_FUA | FLAG_SEND_TRIM | FLAG_SEND_WRITE_ZEROES | FLAG_SEND_FAST_ZERO
     };
     if extensions.structured_replies {
         flags |= FLAG_SEND_DF;

@@ -99,9 +99,10 @@ impl CannedAcl {
 
     /// The ACL of an inode with this mark. Taking away a file's read permission for others also makes it private.
     pub fn in_effect(attr: &Attr, mark: &[u8]) -> CannedAcl {
-        match attr.kind == FileKind::File && attr.mode & OTHERS_READ == 0 {
-            true => Self::Private,
-            false => Self::from_mark(mark).unwrap_or_default(),
+        if attr.kind == FileKind::File && attr.mode & OTHERS_READ == 0 {
+            Self::Private
+        } else {
+            Self::from_mark(mark).unwrap_or_default()
         }
     }
 
@@ -144,9 +145,10 @@ impl CannedAcl {
         for grant in grants {
             let (grantee, permission) =
                 (grant.grantee.as_ref()?, grant.permission.as_ref()?.as_str());
-            match grantee.id == Some(attr.uid.0.to_string()) {
-                true => has_owner |= permission == Permission::FULL_CONTROL,
-                false => groups.push((grantee.uri.as_deref()?, permission)),
+            if grantee.id == Some(attr.uid.0.to_string()) {
+                has_owner |= permission == Permission::FULL_CONTROL
+            } else {
+                groups.push((grantee.uri.as_deref()?, permission))
             }
         }
         groups.sort_unstable();
@@ -158,9 +160,10 @@ impl CannedAcl {
 
     /// The operations that give an object or a bucket this ACL. Guests act as the owner, so a public bucket can stay closed.
     pub fn operations(self, attr: &Attr) -> Vec<Op> {
-        let mode = match attr.kind == FileKind::File || self == Self::Private {
-            true => self.file_mode(attr.mode),
-            false => attr.mode,
+        let mode = if attr.kind == FileKind::File || self == Self::Private {
+            self.file_mode(attr.mode)
+        } else {
+            attr.mode
         };
         let chmod = |mode| Op::SetAttr {
             inode: attr.inode,

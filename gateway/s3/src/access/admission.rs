@@ -166,9 +166,10 @@ impl S3Access for Admission {
             .unwrap_or_default()
             .to_owned();
         // s3s refuses a parameter that occurs twice, so this is the prefix that will be listed.
-        let key = match action.is_on_object() {
-            true => request.s3_path().get_object_key(),
-            false => Some(key::canonical(query.get("prefix").unwrap_or_default())),
+        let key = if action.is_on_object() {
+            request.s3_path().get_object_key()
+        } else {
+            Some(key::canonical(query.get("prefix").unwrap_or_default()))
         };
         if pass != Some(Pass::Admitted) {
             if let Some(Signer(access_key)) = &signer {

@@ -134,12 +134,13 @@ impl Scope {
                 rest.starts_with('/') || (rest.is_empty() && action.is_on_object())
             }),
         };
-        match bucket == allowed && is_inside {
-            true => Ok(()),
-            false => Err(s3_error!(
+        if bucket == allowed && is_inside {
+            Ok(())
+        } else {
+            Err(s3_error!(
                 AccessDenied,
                 "the access key is limited to '{prefix}/'"
-            )),
+            ))
         }
     }
 }

@@ -144,10 +144,7 @@ async fn permits(context: &Context, mover: &Caller, attr: &Attr, want: u16) -> R
 }
 
 fn require(is_allowed: Result<bool>) -> S3Result<()> {
-    match is_allowed.map_err(from_cluster)? {
-        true => Ok(()),
-        false => Err(not_public()),
-    }
+    if is_allowed.map_err(from_cluster)? { Ok(()) } else { Err(not_public()) }
 }
 
 /// Denies a guest the object that was just found in `dir`, if a mover may not read it. Returns `false` if the key has

@@ -172,14 +172,15 @@ impl Statement {
             },
             listing,
         ];
-        match grants
+        if grants
             .iter()
             .all(|grant| grant.actions.is_empty() || grant.texts.is_empty())
         {
-            true => Err(malformed(format_args!(
+            Err(malformed(format_args!(
                 "no Action of a statement applies to its Resource: objects are arn:aws:s3:::{bucket}/*"
-            ))),
-            false => Ok(grants),
+            )))
+        } else {
+            Ok(grants)
         }
     }
 }

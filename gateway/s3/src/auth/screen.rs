@@ -167,12 +167,13 @@ impl Signature<'_> {
         }
         let parts: Vec<&str> = self.credential.split('/').collect();
         match parts[..] {
-            [_, day, region, "s3", "aws4_request"] if has_form(day, "00000000") => Ok(
-                match region.is_empty() || Region::new(region.into()).is_ok() {
-                    true => Signing::Version4,
-                    false => Signing::InvalidRegion,
-                },
-            ),
+            [_, day, region, "s3", "aws4_request"] if has_form(day, "00000000") => {
+                Ok(if region.is_empty() || Region::new(region.into()).is_ok() {
+                    Signing::Version4
+                } else {
+                    Signing::InvalidRegion
+                })
+            }
             _ => Err(s3_error!(
                 AuthorizationHeaderMalformed,
                 "expected a credential of the form ACCESS_KEY/YYYYMMDD/REGION/s3/aws4_request"

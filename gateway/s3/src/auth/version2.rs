@@ -95,12 +95,13 @@ fn check_date(text: Option<&str>) -> S3Result<()> {
             "the request needs a valid Date or x-amz-date header"
         ));
     };
-    match date.duration_since(jiff::Timestamp::now()).unsigned_abs() <= SKEW_MAX {
-        true => Ok(()),
-        false => Err(s3_error!(
+    if date.duration_since(jiff::Timestamp::now()).unsigned_abs() <= SKEW_MAX {
+        Ok(())
+    } else {
+        Err(s3_error!(
             RequestTimeTooSkewed,
             "the request's time is too far from the gateway's: check the clocks"
-        )),
+        ))
     }
 }
 

@@ -252,9 +252,10 @@ impl Sweep<'_> {
         };
         let (is_readable, found) = (found.is_readable, object::Object::from(found));
         if !rule.matches_tags(&found.metadata.tags) {
-            return Ok(match is_readable {
-                true => Outcome::Kept,
-                false => Outcome::Skipped("the bucket's owner may not read its tags".to_owned()),
+            return Ok(if is_readable {
+                Outcome::Kept
+            } else {
+                Outcome::Skipped("the bucket's owner may not read its tags".to_owned())
             });
         }
         let (attr, entries) = (found.attr, KeyPath::load(context, self.root, &path).await?);

@@ -183,10 +183,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     fn entry(key: &[u8]) -> KeyEntry {
-        let kind = match key.ends_with(b"/") {
-            true => FileKind::Directory,
-            false => FileKind::File,
-        };
+        let kind = if key.ends_with(b"/") { FileKind::Directory } else { FileKind::File };
         KeyEntry {
             key: key.to_vec(),
             attr: Attr {

@@ -57,10 +57,7 @@ impl Encoding {
     }
 
     pub(crate) fn encode(self, text: &str) -> String {
-        match self.is_url {
-            true => url_encode(text),
-            false => text.to_owned(),
-        }
+        if self.is_url { url_encode(text) } else { text.to_owned() }
     }
 
     /// Encodes a field that is left out if it is empty.

@@ -45,9 +45,10 @@ impl Scheme {
     }
 
     pub(super) fn kind(self) -> ChecksumType {
-        ChecksumType::from_static(match self.is_full {
-            true => ChecksumType::FULL_OBJECT,
-            false => ChecksumType::COMPOSITE,
+        ChecksumType::from_static(if self.is_full {
+            ChecksumType::FULL_OBJECT
+        } else {
+            ChecksumType::COMPOSITE
         })
     }
 

@@ -19,9 +19,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(3_600);
 
 /// Sweeps the uploads directories until the future is dropped. An expiry of zero keeps uploads for ever.
 pub(crate) async fn expire_uploads(gateway: Arc<Gateway>) {
-    let expiry = match gateway.config.upload_expiry.is_zero() {
-        true => Duration::MAX,
-        false => gateway.config.upload_expiry,
+    let expiry = if gateway.config.upload_expiry.is_zero() {
+        Duration::MAX
+    } else {
+        gateway.config.upload_expiry
     };
     loop {
         if let Err(error) = sweep_all(&gateway, expiry).await {

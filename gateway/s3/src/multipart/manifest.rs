@@ -139,13 +139,14 @@ pub(super) fn check_totals(
         actual.algorithm == expected.algorithm
             && (actual.value == expected.value || bare == Some(expected.value.as_str()))
     });
-    match matches {
-        true => Ok(()),
-        false => Err(s3_error!(
+    if matches {
+        Ok(())
+    } else {
+        Err(s3_error!(
             BadDigest,
             "the {} checksum of the request does not match that of the parts",
             expected.algorithm.name()
-        )),
+        ))
     }
 }
 

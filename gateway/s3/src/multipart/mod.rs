@@ -97,8 +97,9 @@ fn initiator(context: &Context, uid: Uid) -> Initiator {
 }
 
 fn refuse_encryption(is_requested: bool) -> S3Result<()> {
-    match is_requested {
-        true => Err(error::not_implemented("server-side encryption")),
-        false => Ok(()),
+    if is_requested {
+        Err(error::not_implemented("server-side encryption"))
+    } else {
+        Ok(())
     }
 }

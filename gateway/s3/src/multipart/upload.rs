@@ -215,8 +215,9 @@ pub(super) fn no_such_upload() -> S3Error {
 
 /// Converts the error of an operation on an upload's directory.
 pub(super) fn in_upload(error: Error) -> S3Error {
-    match upload_dir::is_gone(&error) {
-        true => no_such_upload(),
-        false => error::from_cluster(error),
+    if upload_dir::is_gone(&error) {
+        no_such_upload()
+    } else {
+        error::from_cluster(error)
     }
 }

@@ -118,9 +118,10 @@ impl Checksum {
     }
 
     pub(crate) fn kind(&self) -> ChecksumType {
-        ChecksumType::from_static(match self.value.contains('-') {
-            true => ChecksumType::COMPOSITE,
-            false => ChecksumType::FULL_OBJECT,
+        ChecksumType::from_static(if self.value.contains('-') {
+            ChecksumType::COMPOSITE
+        } else {
+            ChecksumType::FULL_OBJECT
         })
     }
 

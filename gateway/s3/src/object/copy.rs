@@ -91,9 +91,10 @@ pub(crate) async fn copy_object(
             digest,
             metadata,
         };
-        let stored = match is_in_place && !path.is_directory() {
-            true => Box::pin(copy.store_in_place(&source, dir)).await?,
-            false => Box::pin(copy.store(&source, dir)).await?,
+        let stored = if is_in_place && !path.is_directory() {
+            Box::pin(copy.store_in_place(&source, dir)).await?
+        } else {
+            Box::pin(copy.store(&source, dir)).await?
         };
         if let Some(attr) = stored {
             return Ok(S3Response::new(output(&attr, copy.digest.as_ref())));

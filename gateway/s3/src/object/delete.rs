@@ -59,9 +59,10 @@ impl Required {
 async fn delete(context: &Context, path: ObjectPath, required: Required) -> S3Result<()> {
     Box::pin(movers::check_change(context, &path)).await?;
     let client = &context.client;
-    let expected = match required.is_empty() {
-        true => None,
-        false => Some(required.check(client, &path).await?),
+    let expected = if required.is_empty() {
+        None
+    } else {
+        Some(required.check(client, &path).await?)
     };
     let deleted = client
         .delete_object_with_umask(path.clone(), expected, context.umask())

@@ -218,16 +218,18 @@ fn pairs_len(pairs: &Pairs) -> usize {
 
 /// The stored form of headers or tags. It is empty if there are none.
 pub(super) fn encode(pairs: &Pairs) -> Vec<u8> {
-    match pairs.is_empty() {
-        true => Vec::new(),
-        false => serde_json::to_vec(pairs).expect("a map of strings is valid JSON"),
+    if pairs.is_empty() {
+        Vec::new()
+    } else {
+        serde_json::to_vec(pairs).expect("a map of strings is valid JSON")
     }
 }
 
 fn decode(value: &[u8]) -> Pairs {
-    match value.is_empty() {
-        true => Pairs::new(),
-        false => serde_json::from_slice(value).unwrap_or_default(),
+    if value.is_empty() {
+        Pairs::new()
+    } else {
+        serde_json::from_slice(value).unwrap_or_default()
     }
 }
 

@@ -183,10 +183,7 @@ pub(super) fn modified() -> S3Error {
 }
 
 fn source_error(error: Error) -> S3Error {
-    match is_outdated(&error) {
-        true => modified(),
-        false => from_cluster(error),
-    }
+    if is_outdated(&error) { modified() } else { from_cluster(error) }
 }
 
 /// Makes the unnamed file `to` share a range of `source` from `offset` on, or copies the range from another shard.

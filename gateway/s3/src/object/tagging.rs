@@ -57,9 +57,10 @@ pub(crate) async fn delete_object_tagging(
 
 async fn replace(context: &Context, inode: InodeId, tags: &Pairs) -> S3Result<()> {
     let (client, value) = (&context.client, encode(tags));
-    let replaced = match tags.is_empty() {
-        true => Box::pin(client.remove_xattr_inode(inode, TAGS_XATTR)).await,
-        false => Box::pin(client.set_xattr_inode(inode, TAGS_XATTR, &value, XattrMode::Set)).await,
+    let replaced = if tags.is_empty() {
+        Box::pin(client.remove_xattr_inode(inode, TAGS_XATTR)).await
+    } else {
+        Box::pin(client.set_xattr_inode(inode, TAGS_XATTR, &value, XattrMode::Set)).await
     };
     match replaced {
         Err(error) if error.code == Code::NoAttribute => Ok(()),

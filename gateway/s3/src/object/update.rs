@@ -66,10 +66,7 @@ pub(super) async fn update(
         ops.extend(replace_xattr(inode, name, value));
     }
     // Only the owner may choose the time, and so make it match the fingerprint.
-    let mtime = match is_owner {
-        true => SetTime::To(attr.mtime),
-        false => SetTime::Now,
-    };
+    let mtime = if is_owner { SetTime::To(attr.mtime) } else { SetTime::Now };
     ops.push(set_attr(read_only, Some(mtime)));
     ops.extend(
         metadata

@@ -153,19 +153,19 @@ impl CrossOrigin {
         let Some(rule) = &self.rule else {
             return;
         };
-        let exposed = match self.is_default {
-            true => Vec::from_iter(
+        let exposed = if self.is_default {
+            Vec::from_iter(
                 response
                     .keys()
                     .map(HeaderName::as_str)
                     .chain(["date", "x-amz-request-id"]),
             )
-            .join(", "),
-            false => rule
-                .expose_headers
+            .join(", ")
+        } else {
+            rule.expose_headers
                 .as_deref()
                 .unwrap_or_default()
-                .join(", "),
+                .join(", ")
         };
         let is_for_all =
             !self.is_default && rule.allowed_origins.iter().any(|origin| origin == "*");

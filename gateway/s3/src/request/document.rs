@@ -82,8 +82,9 @@ async fn read(mut body: Body, len_max: usize) -> S3Result<Bytes> {
         }
         sent.extend_from_slice(&bytes);
     }
-    match sent.is_empty() {
-        true => Ok(Bytes::new()),
-        false => xml::canonical(&sent).map(Bytes::from),
+    if sent.is_empty() {
+        Ok(Bytes::new())
+    } else {
+        xml::canonical(&sent).map(Bytes::from)
     }
 }

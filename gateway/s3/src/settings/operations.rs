@@ -13,9 +13,10 @@ use s3s::{S3Request, S3Response, S3Result, dto, s3_error};
 const SIZE_VARIES: &[u8] = b"<!--varies_by_storage_class-->";
 
 fn minimum_size(stored: &[u8]) -> MinimumSize {
-    MinimumSize::from_static(match stored.ends_with(SIZE_VARIES) {
-        true => MinimumSize::VARIES_BY_STORAGE_CLASS,
-        false => MinimumSize::ALL_STORAGE_CLASSES_128K,
+    MinimumSize::from_static(if stored.ends_with(SIZE_VARIES) {
+        MinimumSize::VARIES_BY_STORAGE_CLASS
+    } else {
+        MinimumSize::ALL_STORAGE_CLASSES_128K
     })
 }
 

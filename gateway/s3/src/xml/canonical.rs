@@ -114,9 +114,10 @@ impl<'a> Parser<'a> {
                 if self.take_after_space(quote) {
                     // With a missing quote, the value would swallow elements.
                     let value = self.take_while(|letter| letter != '<' && !quote.contains(letter));
-                    return match self.take(quote) {
-                        true => Ok((name, value)),
-                        false => Err(self.expected("a closing quote")),
+                    return if self.take(quote) {
+                        Ok((name, value))
+                    } else {
+                        Err(self.expected("a closing quote"))
                     };
                 }
             }
@@ -188,10 +189,7 @@ impl<'a> Parser<'a> {
 
     /// Reads a start tag as far as its name.
     fn start(&mut self) -> S3Result<&'a str> {
-        match self.take("<") {
-            true => self.name(),
-            false => Err(self.expected("a tag")),
-        }
+        if self.take("<") { self.name() } else { Err(self.expected("a tag")) }
     }
 
     /// Copies the rest of a start tag, and returns whether it also ends the element.

@@ -141,11 +141,10 @@ impl Backlog {
         if commit_time >= SLOW_COMMIT {
             self.short_for = 0;
         }
-        let limit = match self.is_contended() {
-            true => {
-                SHORT_CHANGES.max((commit_time.as_micros() / TIME_PER_CHANGE.as_micros()) as usize)
-            }
-            false => usize::MAX,
+        let limit = if self.is_contended() {
+            SHORT_CHANGES.max((commit_time.as_micros() / TIME_PER_CHANGE.as_micros()) as usize)
+        } else {
+            usize::MAX
         };
         let taken = self.take_ahead_and(limit);
         self.recent = [taken.iter().map(Waiting::changes).sum(), self.recent[0]];

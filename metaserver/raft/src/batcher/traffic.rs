@@ -115,9 +115,10 @@ impl Traffic {
         let by_session = self.sessions.add(session, changes, total);
         let by_kind = self.kinds.add(origin.kind, changes, total)
             && self.sessions.counts[&session] * BUSY_PART <= total;
-        let left = match by_kind {
-            true => FOLLOW_UPS + 1,
-            false => self.follow_ups.remove(&session).unwrap_or(0),
+        let left = if by_kind {
+            FOLLOW_UPS + 1
+        } else {
+            self.follow_ups.remove(&session).unwrap_or(0)
         };
         if left > 1 {
             self.follow_ups.insert(session, left - 1);

@@ -264,12 +264,13 @@ impl Raft {
     }
 
     fn check_shard(&self, shard: ShardId) -> Result<()> {
-        match shard == self.shard {
-            true => Ok(()),
-            false => Err(Error::new(
+        if shard == self.shard {
+            Ok(())
+        } else {
+            Err(Error::new(
                 Code::WrongRole,
                 format!("this metaserver is not a member of shard {shard}"),
-            )),
+            ))
         }
     }
 
@@ -284,10 +285,7 @@ impl Raft {
     }
 
     fn check_member(&self, peer: ServerId) -> Result<()> {
-        match self.is_known(peer) {
-            true => Ok(()),
-            false => Err(not_a_member(peer)),
-        }
+        if self.is_known(peer) { Ok(()) } else { Err(not_a_member(peer)) }
     }
 
     /// Checks that `peer` may act as the leader.
@@ -394,21 +392,23 @@ fn check_vote(peer: NodeId, term: u64, request: &VoteRequest<NodeId>) -> Result<
 /// Checks that the sender is the elected leader that its vote names.
 fn check_leaders_vote(peer: NodeId, term: u64, vote: &Vote<NodeId>) -> Result<()> {
     check_term(term, vote)?;
-    match vote.committed && vote.leader_id.node_id == peer {
-        true => Ok(()),
-        false => Err(protocol_violation(format_args!(
+    if vote.committed && vote.leader_id.node_id == peer {
+        Ok(())
+    } else {
+        Err(protocol_violation(format_args!(
             "node {peer} claims to lead as {vote}"
-        ))),
+        )))
     }
 }
 
 fn check_term(ours: u64, vote: &Vote<NodeId>) -> Result<()> {
     let term = vote.leader_id.term;
-    match term > ours.saturating_add(TERM_AHEAD_MAX) {
-        true => Err(protocol_violation(format_args!(
+    if term > ours.saturating_add(TERM_AHEAD_MAX) {
+        Err(protocol_violation(format_args!(
             "term {term} is too far ahead of the current term {ours}"
-        ))),
-        false => Ok(()),
+        )))
+    } else {
+        Ok(())
     }
 }
 

@@ -131,9 +131,10 @@ impl Raft {
     pub async fn watch_peers(&self, worker: Worker) {
         loop {
             worker.step(self.check_peers()).await;
-            match self.eligibility.is_checked() {
-                true => worker.tick().await,
-                false => tokio::time::sleep(UNANSWERED_EVERY).await,
+            if self.eligibility.is_checked() {
+                worker.tick().await
+            } else {
+                tokio::time::sleep(UNANSWERED_EVERY).await
             }
         }
     }

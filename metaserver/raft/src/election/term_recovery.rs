@@ -95,21 +95,23 @@ impl Raft {
                     standing.term
                 )));
             }
-            match standing.is_new {
-                true => is_first_leader |= id == leader,
-                false => answered += 1,
+            if standing.is_new {
+                is_first_leader |= id == leader
+            } else {
+                answered += 1
             }
             if answered >= needed {
                 return Ok(());
             }
         }
         // A member that is being rebuilt has had a leader before.
-        match is_first_leader && self.eligibility.rebuild().is_none() {
-            true => Ok(()),
-            false => Err(not_yet(format!(
+        if is_first_leader && self.eligibility.rebuild().is_none() {
+            Ok(())
+        } else {
+            Err(not_yet(format!(
                 "cannot follow a leader until {needed} others with established logs have \
                  reported their terms; {answered} have: start the others"
-            ))),
+            )))
         }
     }
 }

@@ -273,10 +273,7 @@ impl ElectionTimer {
                 let (timer, leader, address) = (Arc::clone(self), *leader, address.clone());
                 probe.spawn(async move { timer.probe(leader, &address, now).await });
             }
-            let after = match is_gone {
-                true => self.timing.vote_lease(),
-                false => self.election_timeout(),
-            };
+            let after = if is_gone { self.timing.vote_lease() } else { self.election_timeout() };
             let rank = if skip_stagger { 0 } else { candidacy.rank };
             let is_due = silence >= after + self.timing.stagger() * rank;
             if is_due && self.pre_vote(&candidacy.others, heard).await {

@@ -460,10 +460,7 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
         // granted it, which no other member relies on. That write becomes durable with the leader's first entry, which
         // saves two syncs per election.
         let is_given = given.is_some_and(|given| given.leader_id == vote.leader_id);
-        let durability = match is_given {
-            true => Durability::WithTheNext,
-            false => Durability::Now,
-        };
+        let durability = if is_given { Durability::WithTheNext } else { Durability::Now };
         let mut changes = vec![put_meta(VOTE, vote)];
         if !is_given {
             let vote = *vote;

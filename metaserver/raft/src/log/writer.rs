@@ -157,9 +157,10 @@ fn write(db: &DB, name: &str, group: &mut [Job], times: &SyncTimes) -> Result<()
     }
     let mut options = WriteOptions::default();
     options.set_sync(is_synced);
-    let written = match is_synced {
-        true => times.measure(|| db.write_opt(batch, &options)),
-        false => db.write_opt(batch, &options),
+    let written = if is_synced {
+        times.measure(|| db.write_opt(batch, &options))
+    } else {
+        db.write_opt(batch, &options)
     };
     written.map_err(|error| rocks_error(name, "cannot be written", error))?;
     afterwards.into_iter().try_for_each(|action| action())

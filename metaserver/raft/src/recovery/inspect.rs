@@ -73,10 +73,7 @@ impl Inspection<'_> {
         };
         // A snapshot that is newer than the state replaces it at the next start.
         let applied = applied.max(snapshot);
-        let last = match self.is_running {
-            true => log.last.max(applied),
-            false => log.last,
-        };
+        let last = if self.is_running { log.last.max(applied) } else { log.last };
         check_ends((log.purged, last), applied, snapshot)?;
         Ok(finding)
     }

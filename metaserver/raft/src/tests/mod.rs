@@ -147,9 +147,10 @@ struct Stores {
 impl StoreBuilder<Types, LogStore, Machine, tempfile::TempDir> for Stores {
     async fn build(&self) -> Result<(tempfile::TempDir, LogStore, Machine), StorageError> {
         let dir = tempfile::tempdir().unwrap();
-        let kv: Arc<dyn Kv> = match self.on_disk {
-            true => rocks(&dir.path().join("state")),
-            false => Arc::new(Memory::new()),
+        let kv: Arc<dyn Kv> = if self.on_disk {
+            rocks(&dir.path().join("state"))
+        } else {
+            Arc::new(Memory::new())
         };
         let (open, _) = tokio::sync::mpsc::channel(1);
         // The suite purges without a state.

@@ -328,10 +328,7 @@ impl<'a> Layout<'a> {
         let groups = others().map(|bin| bin.groups.len()).sum();
         let mean = load(groups, others().map(|bin| bin.weight).sum());
         self.keep_earlier_moves(mean);
-        let tolerance = match self.pool.in_use {
-            true => mean / 100 * TOLERANCE_PERCENT,
-            false => 0,
-        };
+        let tolerance = if self.pool.in_use { mean / 100 * TOLERANCE_PERCENT } else { 0 };
         // On their own at first, so that a new disk causes no moves between the old ones.
         let bins = self.bins.iter();
         let too_empty: Vec<bool> = bins.map(|bin| bin.load() < mean - tolerance).collect();

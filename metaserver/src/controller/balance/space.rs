@@ -67,9 +67,10 @@ impl Space {
             if sheds {
                 space.shedding.insert(*disk);
             }
-            let reserve = match sheds || self.full.contains(disk) {
-                true => kept + total / 100 * REOPEN_PERCENT,
-                false => total / 100 * (100 - FULL_PERCENT),
+            let reserve = if sheds || self.full.contains(disk) {
+                kept + total / 100 * REOPEN_PERCENT
+            } else {
+                total / 100 * (100 - FULL_PERCENT)
             };
             let fitting = groups(free.saturating_sub(reserve), len);
             if fitting < moves_max {

@@ -143,10 +143,13 @@ fn find_slow(times: &BTreeMap<DiskId, SyncTime>, before: &[SlowDisk]) -> Vec<Slo
         return Vec::new();
     };
     let limit = peers_ms.saturating_mul(SLOW_FACTOR).max(SLOW_MS_MIN);
-    let is_slow = |time: &&SyncTime| match before.iter().any(|found| found.disk == time.disk) {
-        // Hysteresis, so that a disk near the limit does not flap.
-        true => time.median_ms >= limit / 2,
-        false => time.best_ms >= limit,
+    let is_slow = |time: &&SyncTime| {
+        if before.iter().any(|found| found.disk == time.disk) {
+            // Hysteresis, so that a disk near the limit does not flap.
+            time.median_ms >= limit / 2
+        } else {
+            time.best_ms >= limit
+        }
     };
     let describe = |time: &SyncTime| SlowDisk {
         disk: time.disk,

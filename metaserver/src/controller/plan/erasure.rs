@@ -52,10 +52,7 @@ impl Group<'_> {
                 is_whole || (can_backfill && (self.liveness)(*disk) == DiskLiveness::Up)
             };
             let members = self.with(at, self.successors(at).into_iter().find(is_ready)?);
-            Some(match is_whole {
-                true => Change::Move(members),
-                false => Change::Now(members),
-            })
+            Some(if is_whole { Change::Move(members) } else { Change::Now(members) })
         })
     }
 

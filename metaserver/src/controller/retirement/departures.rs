@@ -73,12 +73,12 @@ impl<'a> Outlook<'a> {
     /// The groups that have one of `disks` as a member or a holder.
     pub(super) fn groups_on(&self, disks: &BTreeSet<DiskId>) -> Vec<Group<'a>> {
         let present = &self.departures().present;
-        match disks.iter().all(|disk| present.contains_key(disk)) {
-            true => self.resolve(disks.iter().flat_map(|disk| &present[disk])),
-            false => self
-                .all_groups()
+        if disks.iter().all(|disk| present.contains_key(disk)) {
+            self.resolve(disks.iter().flat_map(|disk| &present[disk]))
+        } else {
+            self.all_groups()
                 .filter(|group| group.uses(disks))
-                .collect(),
+                .collect()
         }
     }
 

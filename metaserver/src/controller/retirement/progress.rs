@@ -122,10 +122,7 @@ impl Outlook<'_> {
             let obstacle = checked.and_then(Result::err).map(|error| error.text);
             return (DrainPhase::Moving, obstacle);
         }
-        let settles_in = match self.is_up(disk) {
-            true => DELETES_WITHIN,
-            false => REPORTED_WITHIN,
-        };
+        let settles_in = if self.is_up(disk) { DELETES_WITHIN } else { REPORTED_WITHIN };
         if self.is_empty(disk) {
             (DrainPhase::Drained, None)
         } else if !is_heard || unchanged_for < settles_in {
@@ -172,9 +169,10 @@ impl Outlook<'_> {
                 && group.copies(|disk| self.is_up(disk))
                     < group.pool.redundancy.copies().min(group.row.present())
         });
-        let disks: BTreeSet<DiskId> = match unchanged_for < SEARCHED_WITHIN {
-            true => self.disks.keys().copied().collect(),
-            false => groups.iter().flat_map(|group| group.disks()).collect(),
+        let disks: BTreeSet<DiskId> = if unchanged_for < SEARCHED_WITHIN {
+            self.disks.keys().copied().collect()
+        } else {
+            groups.iter().flat_map(|group| group.disks()).collect()
         };
         let mut others = disks
             .iter()

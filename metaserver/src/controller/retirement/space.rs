@@ -99,10 +99,7 @@ impl<'a> Outlook<'a> {
         sizes: Sizes<'_>,
         is_rebuild: bool,
     ) -> Trial {
-        let limit = match is_rebuild {
-            true => 100 - u64::from(CLIENT_FREE_PERCENT),
-            false => FULL_PERCENT,
-        };
+        let limit = if is_rebuild { 100 - u64::from(CLIENT_FREE_PERCENT) } else { FULL_PERCENT };
         let stays = |disk: &DiskId| {
             let status = self.disks.get(disk);
             !leaving.contains(disk) && status.is_some_and(|disk| disk.state == DiskState::In)

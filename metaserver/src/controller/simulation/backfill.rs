@@ -63,9 +63,10 @@ impl Group {
         let listing = &self.disks[disk].listing;
         let listed = listing.as_ref().map_or(0, |listing| listing.need[chunk]);
         let gives = |other: &Disk| !other.lost && other.durable[chunk] >= listed;
-        match self.disks.iter().any(gives) {
-            true => listed,
-            false => listed.min(self.chunks[chunk].committed),
+        if self.disks.iter().any(gives) {
+            listed
+        } else {
+            listed.min(self.chunks[chunk].committed)
         }
     }
 

@@ -32,9 +32,10 @@ impl Group {
             None => 0,
             Some(before) => {
                 let before = &self.disks[chain[before]];
-                match before.up && before.joined[chunk] && !before.broken[chunk] {
-                    true => before.received[chunk],
-                    false => 0,
+                if before.up && before.joined[chunk] && !before.broken[chunk] {
+                    before.received[chunk]
+                } else {
+                    0
                 }
             }
         };

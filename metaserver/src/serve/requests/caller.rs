@@ -195,9 +195,10 @@ impl ShardService {
             let text = format!("user '{name}' is not known to this cluster: an admin can add it with 'quarry user add {name}'");
             Error::new(Code::AccessDenied, text)
         })?;
-        let protected = match machine.is_some() || accounts::is_gateway(&*view, name)? {
-            true => Some(Arc::clone(&self.registry()?.protected)),
-            false => None,
+        let protected = if machine.is_some() || accounts::is_gateway(&*view, name)? {
+            Some(Arc::clone(&self.registry()?.protected))
+        } else {
+            None
         };
         let mut superusers = accounts::roles(&*view)?.superusers;
         superusers.retain(|uid, _| *uid == user.uid || user.admin || protected.is_some());

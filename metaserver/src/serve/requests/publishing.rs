@@ -112,10 +112,8 @@ impl ShardService {
         loop {
             let map = self.map();
             let old = old_receipts(&mutation.op, &map);
-            let confirmed = match old.is_empty() {
-                true => None,
-                false => Some(self.confirm_in_time(&map, old).await),
-            };
+            let confirmed =
+                if old.is_empty() { None } else { Some(self.confirm_in_time(&map, old).await) };
             let action = mutation.clone().action(confirmed);
             // Take the slots only after the confirmation, which may wait for dataservers.
             let permit = self.handlers.queues.mutation(client, cost).await?;

@@ -116,9 +116,10 @@ impl ShardService {
         let logs = logs?;
         // The hold counts only if no other leader has sent messages meanwhile.
         self.consensus.read_barrier().await?;
-        match has_held && released.iter().all(|(_, reply)| reply.is_ok()) {
-            true => Ok(logs),
-            false => Err(interrupted()),
+        if has_held && released.iter().all(|(_, reply)| reply.is_ok()) {
+            Ok(logs)
+        } else {
+            Err(interrupted())
         }
     }
 

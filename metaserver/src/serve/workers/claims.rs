@@ -154,17 +154,20 @@ async fn claim(
         if pace == 0 {
             return Ok(());
         }
-        let request = |peer: &Peer| match peer.connection.revision() >= Revision::V4 {
-            true => Ok(DataRequest::Budget(BudgetClaim {
-                disk,
-                len,
-                pace,
-                may_wait: true,
-            })),
-            false => Err(Error::new(
-                Code::NotSupported,
-                "the dataserver has no budgets",
-            )),
+        let request = |peer: &Peer| {
+            if peer.connection.revision() >= Revision::V4 {
+                Ok(DataRequest::Budget(BudgetClaim {
+                    disk,
+                    len,
+                    pace,
+                    may_wait: true,
+                }))
+            } else {
+                Err(Error::new(
+                    Code::NotSupported,
+                    "the dataserver has no budgets",
+                ))
+            }
         };
         let server = address_of(&service.map(), disk)?;
         match service.ask_dataserver(server, request, CLAIM_WITHIN).await {

@@ -337,9 +337,10 @@ impl ShardService {
             for chunk in marked.into_iter().chain(unmarked) {
                 let key = keys::doomed(chunk.0, chunk.1);
                 if let Some(record) = load::<DoomedRecord>(&*self.kv, Family::Doomed, &key)? {
-                    match disk.is_some_and(|disk| record.gone_from.contains(&disk)) {
-                        true => findings.reappeared.push(chunk),
-                        false => findings.pending.push(chunk),
+                    if disk.is_some_and(|disk| record.gone_from.contains(&disk)) {
+                        findings.reappeared.push(chunk)
+                    } else {
+                        findings.pending.push(chunk)
                     }
                 }
             }

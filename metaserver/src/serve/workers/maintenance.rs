@@ -146,10 +146,7 @@ async fn end_expired(service: &Arc<ShardService>) -> Result<bool> {
 fn purgeable(service: &ShardService, first: &mut Vec<u8>) -> Result<Vec<InodeId>> {
     let (now, lease) = (Instant::now(), service.settings.session_lease);
     let is_critical = service.pressure() == Some(Pressure::Critical);
-    let age = match is_critical && service.leases().are_current(now) {
-        true => lease / 2,
-        false => lease,
-    };
+    let age = if is_critical && service.leases().are_current(now) { lease / 2 } else { lease };
     if !service.leases().has_led_for(age, now) {
         return Ok(Vec::new());
     }

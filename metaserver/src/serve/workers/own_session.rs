@@ -176,12 +176,11 @@ impl ShardService {
         let renewed = self
             .leases()
             .handle_renewal(session, Vec::new(), Instant::now())?;
-        match renewed {
-            true => Ok(()),
-            false => {
-                let text = "the leader's own session has expired";
-                Err(Error::new(Code::SessionLost, text))
-            }
+        if renewed {
+            Ok(())
+        } else {
+            let text = "the leader's own session has expired";
+            Err(Error::new(Code::SessionLost, text))
         }
     }
 }

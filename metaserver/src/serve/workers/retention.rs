@@ -60,9 +60,10 @@ impl ShardService {
             .max(self.lag_of_members(now).await?);
         let (mut free, mut retained) = (Vec::new(), Vec::new());
         for (chunk, time) in chunks.into_iter().zip(times) {
-            match time.is_some_and(|time| Some(now.since(time)) <= age_max) {
-                true => retained.push(chunk),
-                false => free.push(chunk),
+            if time.is_some_and(|time| Some(now.since(time)) <= age_max) {
+                retained.push(chunk)
+            } else {
+                free.push(chunk)
             }
         }
         Ok((free, retained))

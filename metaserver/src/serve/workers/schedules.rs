@@ -296,9 +296,10 @@ impl ShardService {
         // Below feature level 5, a snapshot that a person has renamed still names its schedule.
         let own = own.filter(|(_, record)| scheduled_time(&record.name).is_some());
         let own = own.map(|(at, record)| (at, taken_at(at, &record.name)));
-        let drop = match self.clock.is_in_doubt() || self.is_held()? {
-            true => Vec::new(),
-            false => not_kept(&plan.keep, own.collect(), self.clock.now())?,
+        let drop = if self.clock.is_in_doubt() || self.is_held()? {
+            Vec::new()
+        } else {
+            not_kept(&plan.keep, own.collect(), self.clock.now())?
         };
         Ok(Run {
             ran_for,

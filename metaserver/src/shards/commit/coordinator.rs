@@ -142,9 +142,10 @@ async fn send_prepare(
     prepare: Box<Prepare>,
 ) -> Result<Response> {
     host.reach(FaultPoint::Prepare(to)).await;
-    match to == host.shard() {
-        true => vote(host, seen, prepare).await,
-        false => call(host, to, Request::Prepare(prepare)).await,
+    if to == host.shard() {
+        vote(host, seen, prepare).await
+    } else {
+        call(host, to, Request::Prepare(prepare)).await
     }
 }
 

@@ -95,9 +95,8 @@ impl Host for Leader {
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'_, ()> {
         let until = self.now() + duration;
-        Box::pin(poll_fn(move |_| match self.now() >= until {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
+        Box::pin(poll_fn(move |_| {
+            if self.now() >= until { Poll::Ready(()) } else { Poll::Pending }
         }))
     }
 
@@ -107,9 +106,10 @@ impl Host for Leader {
 
     fn reach(&self, point: FaultPoint) -> BoxFuture<'_, ()> {
         Box::pin(poll_fn(move |_| {
-            match self.shared.lock().unwrap().held.contains(&point) {
-                true => Poll::Pending,
-                false => Poll::Ready(()),
+            if self.shared.lock().unwrap().held.contains(&point) {
+                Poll::Pending
+            } else {
+                Poll::Ready(())
             }
         }))
     }

@@ -29,10 +29,7 @@ impl<F: Future> Unordered<F> {
                     return Poll::Ready(Some((self.running.remove(at).0, output)));
                 }
             }
-            match self.running.is_empty() {
-                true => Poll::Ready(None),
-                false => Poll::Pending,
-            }
+            if self.running.is_empty() { Poll::Ready(None) } else { Poll::Pending }
         })
         .await
     }

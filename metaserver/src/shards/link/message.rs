@@ -56,9 +56,10 @@ pub async fn call<R: DeserializeOwned>(
     request: Request,
 ) -> Result<R> {
     let is_local = to == host.shard();
-    let answer = match is_local {
-        true => dispatch(host, request),
-        false => host.send(to, codec::encode(&request).into()),
+    let answer = if is_local {
+        dispatch(host, request)
+    } else {
+        host.send(to, codec::encode(&request).into())
     };
     let cause = match timeout(host, CALL_TIMEOUT, answer).await {
         Some(Ok(bytes)) => return codec::decode("another shard's reply", &bytes),

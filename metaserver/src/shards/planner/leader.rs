@@ -131,9 +131,10 @@ impl Retries {
 
     /// Repeats the job at once the first time, and after that only with a backoff.
     fn again(&mut self, cause: Error) -> Attempt {
-        match std::mem::replace(&mut self.has_repeated, true) {
-            false => Attempt::Again,
-            true => Attempt::Blocked(cause),
+        if std::mem::replace(&mut self.has_repeated, true) {
+            Attempt::Blocked(cause)
+        } else {
+            Attempt::Again
         }
     }
 
@@ -168,15 +169,16 @@ impl Leader<'_> {
         let mut retries = Retries::new(self.host);
         let mut is_local = !names_other_shard(self.host.shard(), mutation.op);
         loop {
-            let attempt = match is_local {
-                true => match propose().await {
+            let attempt = if is_local {
+                match propose().await {
                     Ok(Reply::NeedsQuota(demands)) => {
                         Box::pin(self.enlarge_shares(mutation.op, demands, &mut retries)).await?
                     }
                     answer => Attempt::Done(answer),
-                },
+                }
+            } else {
                 // Boxed, because most mutations never get here.
-                false => Box::pin(self.attempt(Job::Request(mutation), &mut retries)).await?,
+                Box::pin(self.attempt(Job::Request(mutation), &mut retries)).await?
             };
             let answer = match attempt {
                 Attempt::Done(Ok(Reply::NeedsTransaction)) => {
@@ -290,9 +292,10 @@ impl Leader<'_> {
             Err(error) => return not_started(error),
         };
         if let Job::Request(mutation) = job {
-            let provided = match std::mem::take(&mut retries.needs_shares) {
-                true => quotas::provide(self.host, &mut parts).await,
-                false => Box::pin(self.check_dry_run(mutation)).await,
+            let provided = if std::mem::take(&mut retries.needs_shares) {
+                quotas::provide(self.host, &mut parts).await
+            } else {
+                Box::pin(self.check_dry_run(mutation)).await
             };
             if let Err(error) = provided {
                 return without_shares(mutation.op, error);
@@ -437,9 +440,10 @@ impl Leader<'_> {
 
 /// Classifies the failure to obtain shares of a quota.
 fn without_shares(op: &Op, error: Error) -> Result<Attempt> {
-    match error.code.is_quota() {
-        true => Ok(Attempt::Failed(quotas::refuse(op, error))),
-        false => not_started(error),
+    if error.code.is_quota() {
+        Ok(Attempt::Failed(quotas::refuse(op, error)))
+    } else {
+        not_started(error)
     }
 }
 

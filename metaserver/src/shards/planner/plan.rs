@@ -119,11 +119,12 @@ fn measure_trees(
         };
         let (key, mut bytes) = (keys::inode(target.inode), 0u128);
         for shard in target.shadows.iter() {
-            let known = match shard == own {
-                true => Some(local.get(Family::Usage, &key)?),
-                false => copies
+            let known = if shard == own {
+                Some(local.get(Family::Usage, &key)?)
+            } else {
+                copies
                     .of(shard)
-                    .and_then(|copy| copy.get(Family::Usage, &key)),
+                    .and_then(|copy| copy.get(Family::Usage, &key))
             };
             match known {
                 Some(Some(value)) => {
@@ -178,9 +179,10 @@ fn dry_run(
             lacks_ids,
         })
     };
-    let run = match job.is_light() {
-        true => prepared::unless_changing(local, run),
-        false => blocking(|| prepared::unless_changing(local, run)),
+    let run = if job.is_light() {
+        prepared::unless_changing(local, run)
+    } else {
+        blocking(|| prepared::unless_changing(local, run))
     };
     run?.ok_or_else(prepared::locked)
 }

@@ -138,10 +138,7 @@ fn split(limit: u64, claims: &[Claim]) -> Result<Vec<u64>, Claim> {
     let growing = claims.iter().filter(|claim| claim.added > 0).count() as i128;
     let for_each = free / 2 / count;
     let amount = |claim: &Claim| {
-        let extra = match claim.added > 0 {
-            true => (free - for_each * count) / growing,
-            false => 0,
-        };
+        let extra = if claim.added > 0 { (free - for_each * count) / growing } else { 0 };
         u64::try_from((claim.used + claim.added).max(0) + for_each + extra).unwrap_or(u64::MAX)
     };
     Ok(claims.iter().map(amount).collect())

@@ -106,9 +106,8 @@ impl Host for Node {
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'_, ()> {
         let until = self.now() + duration;
-        Box::pin(poll_fn(move |_| match self.now() >= until {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
+        Box::pin(poll_fn(move |_| {
+            if self.now() >= until { Poll::Ready(()) } else { Poll::Pending }
         }))
     }
 

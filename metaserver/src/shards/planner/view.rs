@@ -123,9 +123,10 @@ impl<'a> View<'a> {
     fn find(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
         let mut unknown = Vec::new();
         for shard in self.sources(family, key)? {
-            let known = match shard == self.shard {
-                true => Some(self.local.get(family, key)?),
-                false => self.copies.of(shard).and_then(|copy| copy.get(family, key)),
+            let known = if shard == self.shard {
+                Some(self.local.get(family, key)?)
+            } else {
+                self.copies.of(shard).and_then(|copy| copy.get(family, key))
             };
             match known {
                 Some(Some(value)) => return Ok(Some(value)),

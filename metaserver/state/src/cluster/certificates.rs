@@ -56,10 +56,7 @@ impl CertificatesRecord {
             |one: KnownCertificate| (Some(one.issued) > revoked_until, one.validity.expires_at);
         CertificatesRecord {
             newest_issued: self.newest_issued.max(seen.issued),
-            longest: match rank(seen) > rank(self.longest) {
-                true => seen,
-                false => self.longest,
-            },
+            longest: if rank(seen) > rank(self.longest) { seen } else { self.longest },
         }
     }
 }

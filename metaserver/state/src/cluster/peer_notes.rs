@@ -22,9 +22,10 @@ pub fn page(state: &dyn KvRead, prefix: &[u8], from: &[u8]) -> Result<Vec<(Vec<u
     try_scan(state, Family::System, &from, to.as_deref(), |key, value| {
         page.push((key[prefix.len()..].to_vec(), PeerNote::from_bytes(value)?));
         len += key.len() + value.len();
-        Ok(match len < NOTES_PAGE_LEN {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        Ok(if len < NOTES_PAGE_LEN {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         })
     })?;
     Ok(page)

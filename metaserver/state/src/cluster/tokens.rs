@@ -86,9 +86,10 @@ fn purge(txn: &mut Txn<'_>) -> OpResult<()> {
         Some(&end),
         |key: &[u8], _: NumberRecord| {
             ended.push(key.to_vec());
-            Ok(match ended.len() < PURGED_MAX {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
+            Ok(if ended.len() < PURGED_MAX {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
             })
         },
     )?;

@@ -60,9 +60,10 @@ fn first_records<R: Record>(
     let end = after_prefix(&prefix);
     txn.scan(family, &prefix, end.as_deref(), |key, record| {
         found.push((key.to_vec(), record));
-        Ok(match found.len() < max {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        Ok(if found.len() < max {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         })
     })?;
     Ok(found)

@@ -37,9 +37,10 @@ pub fn list(
 ) -> OpResult<OpReply> {
     let contains = |kind| ops.iter().any(|op| op.in_list() == kind);
     let is_name = |op: &Op| op.in_list() == InList::Name;
-    let (ops_max, changes_max) = match ops.iter().all(is_name) {
-        true => (LIST_NAMES_MAX, NAMES_CHANGES_MAX),
-        false => (LIST_OPS_MAX, CHANGES_MAX),
+    let (ops_max, changes_max) = if ops.iter().all(is_name) {
+        (LIST_NAMES_MAX, NAMES_CHANGES_MAX)
+    } else {
+        (LIST_OPS_MAX, CHANGES_MAX)
     };
     if ops.len() > ops_max || expectations.len() > ops_max {
         let refusal = Refusal::ListTooLong {
@@ -108,12 +109,13 @@ fn check(txn: &mut Txn<'_>, actor: &Actor<'_>, expectation: &Expectation) -> OpR
             inode,
         } => {
             let found = txn.dentry(*parent, name)?.map(|dentry| dentry.inode);
-            match found == *inode {
-                true => Ok(()),
-                false => changed(Refusal::NameChanged {
+            if found == *inode {
+                Ok(())
+            } else {
+                changed(Refusal::NameChanged {
                     name: Name::of(name),
                     dir: *parent,
-                }),
+                })
             }
         }
         Expectation::Range {
@@ -130,12 +132,13 @@ fn check(txn: &mut Txn<'_>, actor: &Actor<'_>, expectation: &Expectation) -> OpR
                 Some(file) => txn.unchanged_since(*inode, &file, span, *unchanged_since)?,
                 None => false,
             };
-            match holds {
-                true => Ok(()),
-                false => changed(Refusal::RangeChanged {
+            if holds {
+                Ok(())
+            } else {
+                changed(Refusal::RangeChanged {
                     inode: *inode,
                     offset: *offset,
-                }),
+                })
             }
         }
     }

@@ -224,14 +224,15 @@ impl Lowering<'_, '_> {
             self.push_local(op.clone(), None);
         } else if let Op::RemoveTree { snapshots, .. } = op {
             let (inode, named_at, snapshots) = (old.inode, old.modified_at, *snapshots);
-            self.steps.push(match target.shadows.is_empty() {
-                true => Step::RemoveTree {
+            self.steps.push(if target.shadows.is_empty() {
+                Step::RemoveTree {
                     at,
                     inode,
                     named_at,
                     snapshots,
-                },
-                false => Step::Tree {
+                }
+            } else {
+                Step::Tree {
                     target,
                     change: TreeChange::Hide {
                         at,
@@ -240,7 +241,7 @@ impl Lowering<'_, '_> {
                         // A dry run does not see the usage of other shards, so the planner adds it.
                         bytes_elsewhere: 0,
                     },
-                },
+                }
             });
         } else {
             self.push_removal(&at, &old, false)?;

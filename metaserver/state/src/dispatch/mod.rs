@@ -28,9 +28,12 @@ use quarry_common::wire::meta::{LeaseOp, Op, OpReply, SnapshotChange};
 
 /// Runs one operation.
 pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
-    fences::enforce(txn, actor.caller, op, |txn| match txn.is_planning() {
-        true => planning::run(txn, actor, op),
-        false => dispatch(txn, actor, op),
+    fences::enforce(txn, actor.caller, op, |txn| {
+        if txn.is_planning() {
+            planning::run(txn, actor, op)
+        } else {
+            dispatch(txn, actor, op)
+        }
     })
 }
 

@@ -40,9 +40,10 @@ pub(crate) fn stored(
             let (_, offset) = keys::parse_extent(key)?;
             let extent = ExtentRecord::from_bytes(value)?;
             // The first one may end before the span.
-            Ok(match span_of(offset.0, &extent).end <= span.start {
-                true => ControlFlow::Continue(()),
-                false => visit(offset.0, extent),
+            Ok(if span_of(offset.0, &extent).end <= span.start {
+                ControlFlow::Continue(())
+            } else {
+                visit(offset.0, extent)
             })
         },
     )

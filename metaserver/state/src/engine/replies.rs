@@ -21,9 +21,10 @@ const ABORTED_TAGS: [u8; 4] = [0, 1, 8, 0];
 /// releases may word it differently. This includes refusals that were cached before the level rose.
 pub(crate) fn weight(answer: &[u8], level: FeatureLevel) -> usize {
     let is_refusal = answer.first() == Some(&REFUSAL_TAG) || answer.starts_with(&ABORTED_TAGS);
-    match is_refusal && level > FeatureLevel::V1 {
-        true => REFUSAL_WEIGHT,
-        false => answer.len(),
+    if is_refusal && level > FeatureLevel::V1 {
+        REFUSAL_WEIGHT
+    } else {
+        answer.len()
     }
 }
 

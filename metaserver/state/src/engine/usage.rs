@@ -160,10 +160,7 @@ impl UsageChanges {
             let (all, charged) = pending.entry(*directory).or_default();
             all.add(*change);
             if *is_charged {
-                charged.add(match level >= FeatureLevel::V3 {
-                    true => change.increases(),
-                    false => *change,
-                });
+                charged.add(if level >= FeatureLevel::V3 { change.increases() } else { *change });
             }
         }
         pending
@@ -214,10 +211,11 @@ impl UsageChanges {
             let mut sum = UsageChange::from(stored(txn, directory)?);
             sum.add(change);
             let key = keys::inode(directory);
-            match ways.get(&directory).is_some_and(|way| way.is_gone) {
+            if ways.get(&directory).is_some_and(|way| way.is_gone) {
                 // Purged in the same entry.
-                true => txn.delete(Family::Usage, key),
-                false => txn.put(Family::Usage, key, &UsageRecord::from(sum)),
+                txn.delete(Family::Usage, key)
+            } else {
+                txn.put(Family::Usage, key, &UsageRecord::from(sum))
             }
         }
         Ok(())

@@ -30,8 +30,5 @@ pub fn is_kept(inode: InodeId) -> bool {
 
 /// For a hidden directory of any shard, the same one of `shard`. Any other directory is returned as it is.
 pub(crate) fn counterpart(dir: InodeId, shard: ShardId) -> InodeId {
-    match is_hidden(dir) {
-        true => InodeId::new(shard.slot(), dir.sequence()),
-        false => dir,
-    }
+    if is_hidden(dir) { InodeId::new(shard.slot(), dir.sequence()) } else { dir }
 }

@@ -100,17 +100,17 @@ pub fn half(state: &dyn KvRead, shared: &Shared) -> Result<Half> {
             )
         }
         Shared::Shadow(dir, shard) => {
-            let record = record(*dir)?.filter(|record| match dir.shard() == own {
-                true => record.shadowed_by().contains(*shard),
-                false => record.is_shadow(),
+            let record = record(*dir)?.filter(|record| {
+                if dir.shard() == own {
+                    record.shadowed_by().contains(*shard)
+                } else {
+                    record.is_shadow()
+                }
             });
             let found = record.map(|record| {
                 // Each shard has its own hidden directories, and its own version in the name of a kept tree.
                 let parent = hidden::counterpart(record.parent, dir.shard());
-                let name = match hidden::is_kept(parent) {
-                    true => Vec::new(),
-                    false => record.name.clone(),
-                };
+                let name = if hidden::is_kept(parent) { Vec::new() } else { record.name.clone() };
                 let shadow = Value::Shadow {
                     undelete: record.undelete,
                     quota: record.quota(),

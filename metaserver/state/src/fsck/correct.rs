@@ -153,10 +153,7 @@ fn note_usage(txn: &mut Txn<'_>, directory: InodeId, change: UsageChange) -> OpR
 
 /// The record of an inode, unless it is missing or belongs to another shard.
 fn own_inode(txn: &Txn<'_>, inode: InodeId) -> OpResult<Option<InodeRecord>> {
-    match inode.shard() == txn.shard() {
-        true => txn.find_inode(inode),
-        false => Ok(None),
-    }
+    if inode.shard() == txn.shard() { txn.find_inode(inode) } else { Ok(None) }
 }
 
 fn kept_bytes(txn: &mut Txn<'_>, inode: InodeId, change: i128) -> OpResult<bool> {

@@ -99,9 +99,10 @@ impl Recount {
             }
             self.pass = Pass::default();
         }
-        match self.add_up(state, more)? {
-            true => self.findings(state).map(Some),
-            false => Ok(None),
+        if self.add_up(state, more)? {
+            self.findings(state).map(Some)
+        } else {
+            Ok(None)
         }
     }
 

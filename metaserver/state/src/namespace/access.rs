@@ -71,9 +71,10 @@ pub(crate) fn denied(
 
 /// Fails with `AccessDenied` unless the caller may read or write the file, which locking requires.
 pub fn check_lock(caller: &Caller, record: &InodeRecord, acl: Option<&Acl>) -> Result<()> {
-    match permits(caller, record, acl, AccessMask::WRITE) {
-        true => Ok(()),
-        false => check(caller, record, acl, AccessMask::READ),
+    if permits(caller, record, acl, AccessMask::WRITE) {
+        Ok(())
+    } else {
+        check(caller, record, acl, AccessMask::READ)
     }
 }
 

@@ -23,9 +23,10 @@ pub fn note(txn: &mut Txn<'_>, caller: &Caller, read: &[(InodeId, Nanos)]) -> Op
             continue;
         };
         let key = keys::inode(*inode);
-        let kept = match record.flags.has(Flags::HAS_ATIME) {
-            true => txn.get::<AtimeRecord>(Family::Atimes, &key)?,
-            false => None,
+        let kept = if record.flags.has(Flags::HAS_ATIME) {
+            txn.get::<AtimeRecord>(Family::Atimes, &key)?
+        } else {
+            None
         };
         let kept = kept.unwrap_or(AtimeRecord {
             atime: record.btime,

@@ -62,9 +62,10 @@ impl Fences {
     }
 
     fn check(&self, txn: &Txn<'_>, inodes: Vec<InodeId>) -> OpResult<()> {
-        match self.enclose(txn.state(), inodes).map_err(OpError::Broken)? {
-            true => Err(read_only().into()),
-            false => Ok(()),
+        if self.enclose(txn.state(), inodes).map_err(OpError::Broken)? {
+            Err(read_only().into())
+        } else {
+            Ok(())
         }
     }
 }
@@ -95,9 +96,10 @@ pub(crate) fn read_only() -> Error {
 /// Checks the change of a directory setting that is stored outside the tree. `ancestors` includes the directory.
 pub fn check_setting(state: &dyn KvRead, caller: &Caller, ancestors: &[InodeId]) -> Result<()> {
     let fences = Fences::load(state)?;
-    match !fences.exempt(caller)? && ancestors.iter().any(|dir| fences.0.contains_key(dir)) {
-        true => Err(read_only()),
-        false => Ok(()),
+    if !fences.exempt(caller)? && ancestors.iter().any(|dir| fences.0.contains_key(dir)) {
+        Err(read_only())
+    } else {
+        Ok(())
     }
 }
 

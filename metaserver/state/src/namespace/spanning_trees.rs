@@ -21,9 +21,10 @@ const BYTES_ELSEWHERE: &[u8] = b"spanning_tree/";
 
 /// The name in the hidden directory under which a directory waits to be purged.
 pub(crate) fn hidden_name(dir: InodeId, spans_shards: bool) -> Vec<u8> {
-    match spans_shards {
-        true => [&[CONDEMNED][..], &dir.0.to_be_bytes()].concat(),
-        false => dir.to_string().into_bytes(),
+    if spans_shards {
+        [&[CONDEMNED][..], &dir.0.to_be_bytes()].concat()
+    } else {
+        dir.to_string().into_bytes()
     }
 }
 

@@ -72,12 +72,13 @@ pub(crate) fn caller_at<'a>(
     caller: &'a Caller,
     inode: InodeId,
 ) -> Result<Cow<'a, Caller>> {
-    Ok(match contains(state, caller, inode)? {
-        true => Cow::Owned(Caller {
+    Ok(if contains(state, caller, inode)? {
+        Cow::Owned(Caller {
             superuser: true,
             ..caller.clone()
-        }),
-        false => Cow::Borrowed(caller),
+        })
+    } else {
+        Cow::Borrowed(caller)
     })
 }
 

@@ -387,9 +387,10 @@ pub fn release_in(txn: &mut Txn<'_>, directory: InodeId, left: &mut usize) -> Op
         to.as_deref(),
         |key, _: RemovedRecord| {
             found.push(key.to_vec());
-            Ok(match found.len() > *left {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
+            Ok(if found.len() > *left {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
             })
         },
     )?;

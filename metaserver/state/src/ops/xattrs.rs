@@ -78,16 +78,19 @@ pub fn remove_xattr(
         ..*actor
     };
     let is_acl = namespace(name)? == Namespace::Acl;
-    match is_acl {
+    if !is_acl {
+        check_may_set(txn, actor, inode, &record, name)?
+    } else if name == DEFAULT && !record.is_directory() {
         // Only a directory has a default ACL to remove.
-        true if name == DEFAULT && !record.is_directory() => return Ok(OpReply::Nothing),
-        true => acls::check_may_set(actor, &record, name)?,
-        false => check_may_set(txn, actor, inode, &record, name)?,
+        return Ok(OpReply::Nothing);
+    } else {
+        acls::check_may_set(actor, &record, name)?
     }
     if !forget(txn, inode, &mut record, name)? {
-        return match is_acl {
-            true => Ok(OpReply::Nothing),
-            false => Err(no_attribute(&record, name).into()),
+        return if is_acl {
+            Ok(OpReply::Nothing)
+        } else {
+            Err(no_attribute(&record, name).into())
         };
     }
     if is_acl {

@@ -27,9 +27,10 @@ impl Reader<'_> {
             Ok(())
         })?;
         let contents = Vec::new();
-        Ok(match has_remote {
-            true => ReadReply::Border(Box::new(Border::Page { page, contents })),
-            false => ReadReply::Page(page),
+        Ok(if has_remote {
+            ReadReply::Border(Box::new(Border::Page { page, contents }))
+        } else {
+            ReadReply::Page(page)
         })
     }
 

@@ -54,9 +54,10 @@ impl Reader<'_> {
         let page = self.entries(dir, after, LISTED_FILES_MAX as u32, true, describe)?;
         // A caller who may not search the directory gets only names.
         contents.resize(page.entries.len(), None);
-        Ok(match has_remote {
-            true => ReadReply::Border(Box::new(Border::Page { page, contents })),
-            false => ReadReply::Files(FileReply::Page { page, contents }),
+        Ok(if has_remote {
+            ReadReply::Border(Box::new(Border::Page { page, contents }))
+        } else {
+            ReadReply::Files(FileReply::Page { page, contents })
         })
     }
 

@@ -108,10 +108,7 @@ impl Reader<'_> {
         let reached = reached.then(|| Goal::Describe(detail), |end| Ok(Reached::Here(end.at)))?;
         reached.reply(|at| {
             let attr = self.attr(at.inode, &at.record)?;
-            let layout = match attr.has_xattrs {
-                true => self.layout(at.inode)?,
-                false => None,
-            };
+            let layout = if attr.has_xattrs { self.layout(at.inode)? } else { None };
             let mut blocks = Vec::new();
             if detail == Detail::Blocks {
                 // Without a block, the gateway asks for it separately, and learns the reason.

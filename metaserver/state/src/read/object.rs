@@ -95,9 +95,12 @@ impl Reader<'_> {
     fn describe_object(&self, attr: &Attr, capability: Capabilities<'_>) -> Result<FoundObject> {
         let record = self.found(attr.inode)?;
         let is_readable = self.permits(attr.inode, &record, AccessMask::READ)?;
-        let value = |name: &[u8]| match is_readable && attr.has_xattrs {
-            true => xattr_or_empty(self.state, attr.inode, name),
-            false => Ok(Vec::new()),
+        let value = |name: &[u8]| {
+            if is_readable && attr.has_xattrs {
+                xattr_or_empty(self.state, attr.inode, name)
+            } else {
+                Ok(Vec::new())
+            }
         };
         Ok(FoundObject {
             attr: attr.clone(),
@@ -129,9 +132,12 @@ impl Reader<'_> {
         };
         reached.then(
             || Goal::Object(Box::new(path.clone())),
-            |end| match end.at.record.is_directory() {
-                true => self.follow_key(end.at, path, &names),
-                false => Err(missing()),
+            |end| {
+                if end.at.record.is_directory() {
+                    self.follow_key(end.at, path, &names)
+                } else {
+                    Err(missing())
+                }
             },
         )
     }
@@ -145,9 +151,10 @@ impl Reader<'_> {
         let mut above = Vec::new();
         loop {
             let (name, is_last) = (names[above.len()], above.len() + 1 == names.len());
-            let kind = is_last.then_some(match path.is_directory() {
-                true => FileKind::Directory,
-                false => FileKind::File,
+            let kind = is_last.then_some(if path.is_directory() {
+                FileKind::Directory
+            } else {
+                FileKind::File
             });
             let mut entry = None;
             if let Some(dentry) = self.dentry(dir.inode, &dir.record, name)? {

@@ -36,9 +36,10 @@ impl Reader<'_> {
             |key, value| {
                 let (_, name, at) = keys::parse_removed(key)?;
                 found.push((name.to_vec(), at, RemovedRecord::from_bytes(value)?));
-                Ok(match found.len() < PAGE {
-                    true => ControlFlow::Continue(()),
-                    false => ControlFlow::Break(()),
+                Ok(if found.len() < PAGE {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
                 })
             },
         )?;

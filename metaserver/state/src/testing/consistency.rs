@@ -256,9 +256,10 @@ impl Whole {
                 ));
             }
             let primary = (record.parent, record.name.clone());
-            let primary_fits = match names.is_empty() {
-                true => record.parent == *inode,
-                false => names.contains(&&primary),
+            let primary_fits = if names.is_empty() {
+                record.parent == *inode
+            } else {
+                names.contains(&&primary)
             };
             if !primary_fits {
                 faults.push(format!(
@@ -352,13 +353,15 @@ impl Whole {
         for (key, removed) in &self.removed {
             let led_to = &self.inodes[&removed.inode];
             let inside = self.usage.get(&removed.inode).copied().unwrap_or_default();
-            let bytes = match led_to.removed_name() == Some(key) {
-                true if led_to.is_directory() => inside.bytes + inside.removed,
-                true => led_to.size.into(),
-                false => {
-                    spares.insert((removed.inode, key.clone()));
-                    0
+            let bytes = if led_to.removed_name() == Some(key) {
+                if led_to.is_directory() {
+                    inside.bytes + inside.removed
+                } else {
+                    led_to.size.into()
                 }
+            } else {
+                spares.insert((removed.inode, key.clone()));
+                0
             };
             if removed.bytes != bytes {
                 let what = removed.inode;

@@ -139,13 +139,14 @@ impl Author {
     fn extent(&mut self, from: u64) -> NewExtent {
         let offset = from + self.random.random_range(0..300u64);
         let len = self.random.random_range(1..200usize);
-        match self.random.random_bool(0.8) {
-            true => inline(offset, &vec![self.random.random(); len]),
-            false => NewExtent {
+        if self.random.random_bool(0.8) {
+            inline(offset, &vec![self.random.random(); len])
+        } else {
+            NewExtent {
                 offset: FileOffset(offset),
                 len: len as u64,
                 source: Source::Hole,
-            },
+            }
         }
     }
 
@@ -216,9 +217,10 @@ impl Author {
             self.random.random_range(8..20),
         );
         let modes = [LockMode::Shared, LockMode::Exclusive];
-        let (kind, start, end) = match self.random.random_bool(0.2) {
-            true => (LockKind::Whole, 0, END),
-            false => (LockKind::Ranges, start, end),
+        let (kind, start, end) = if self.random.random_bool(0.2) {
+            (LockKind::Whole, 0, END)
+        } else {
+            (LockKind::Ranges, start, end)
         };
         Lock {
             kind,
@@ -318,14 +320,17 @@ impl Author {
             },
             7 => Op::Unlink { parent, name },
             8 => Op::Rmdir { parent, name },
-            9 => match self.random.random_bool(0.2) {
-                true => Op::RemoveTree {
-                    parent,
-                    name,
-                    snapshots: self.random.random_bool(0.3),
-                },
-                false => Op::Unlink { parent, name },
-            },
+            9 => {
+                if self.random.random_bool(0.2) {
+                    Op::RemoveTree {
+                        parent,
+                        name,
+                        snapshots: self.random.random_bool(0.3),
+                    }
+                } else {
+                    Op::Unlink { parent, name }
+                }
+            }
             10 | 11 => {
                 let modes = [
                     RenameMode::Replace,
@@ -377,18 +382,21 @@ impl Author {
                 inode,
                 name: [&b"user."[..], &name].concat(),
             },
-            15 => match self.random.random_bool(0.5) {
-                true => publish(parent, &name, b"whole contents"),
-                false => Op::Publish(Publish {
-                    parent,
-                    name,
-                    mode: self.new_mode(),
-                    mtime: None,
-                    replace: true,
-                    xattrs: vec![(b"user.p".to_vec(), b"v".to_vec())],
-                    contents: Contents::Unnamed(inode),
-                }),
-            },
+            15 => {
+                if self.random.random_bool(0.5) {
+                    publish(parent, &name, b"whole contents")
+                } else {
+                    Op::Publish(Publish {
+                        parent,
+                        name,
+                        mode: self.new_mode(),
+                        mtime: None,
+                        replace: true,
+                        xattrs: vec![(b"user.p".to_vec(), b"v".to_vec())],
+                        contents: Contents::Unnamed(inode),
+                    })
+                }
+            }
             16 => Op::CommitExtents {
                 inode,
                 extents: self.extents(),

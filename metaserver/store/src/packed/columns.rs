@@ -68,9 +68,10 @@ impl Numbers {
 
     #[inline]
     pub(super) fn write(&mut self, bits: &mut Bits, number: u64, predicted: u64) {
-        match number == self.previous {
-            true => self.tags.push(0),
-            false => self.write_changed(bits, number, predicted),
+        if number == self.previous {
+            self.tags.push(0)
+        } else {
+            self.write_changed(bits, number, predicted)
         }
     }
 

@@ -91,9 +91,10 @@ impl Block {
         let mut zstd = Compressor::new(ZSTD_LEVEL).map_err(failed)?;
         let mut streams = Vec::new();
         for stream in columns.streams() {
-            let frame = match stream.is_empty() {
-                true => Vec::new(),
-                false => zstd.compress(stream).map_err(failed)?,
+            let frame = if stream.is_empty() {
+                Vec::new()
+            } else {
+                zstd.compress(stream).map_err(failed)?
             };
             streams.push((stream.len() as u32, frame.into()));
         }

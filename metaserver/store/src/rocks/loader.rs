@@ -82,11 +82,10 @@ impl<'a> Loader<'a> {
             .ingest_external_file_cf_opts(family, &options, vec![&path])
             .map_err(failed)?;
         // RocksDB only logs a failure to remove this link, through which the next table would overwrite this one.
-        match path.exists() {
-            true => {
-                fs::remove_file(&path).map_err(|error| io_error(&path, "cannot be removed", error))
-            }
-            false => Ok(()),
+        if path.exists() {
+            fs::remove_file(&path).map_err(|error| io_error(&path, "cannot be removed", error))
+        } else {
+            Ok(())
         }
     }
 }

@@ -377,9 +377,10 @@ impl Kv for Rocks {
         // A damaged copy never replaces a state. Reading a large one takes minutes, so that is not done twice.
         let is_verified = lock(&self.verified).take() == Some(Tables::of(&building)?);
         let db = open_db(&building, &Resources::for_check(), Use::ReadWrite)?;
-        match is_verified {
-            true => drop(db),
-            false => Generation::elsewhere(db, &building).verify(self.resources.sizes.jobs)?,
+        if is_verified {
+            drop(db)
+        } else {
+            Generation::elsewhere(db, &building).verify(self.resources.sizes.jobs)?
         }
 
         let number = self.current().dir.number + 1;

@@ -41,10 +41,7 @@ pub fn open_existing<T>(path: &Path, open: impl FnOnce() -> Result<T>) -> Result
     let has_data = list(path)?.iter().any(holds_data);
     if !path.join("CURRENT").exists() {
         let text = format!("the database {} has lost its file CURRENT", path.display());
-        return match has_data {
-            true => Err(Error::new(Code::ChecksumMismatch, text)),
-            false => Ok(None),
-        };
+        return if has_data { Err(Error::new(Code::ChecksumMismatch, text)) } else { Ok(None) };
     }
     match open() {
         Ok(db) => Ok(Some(db)),

@@ -115,9 +115,10 @@ impl Generator {
         });
         (self.dirs, self.files) = (Vec::new(), Vec::new());
         for (inode, record) in all.unwrap() {
-            match record.is_directory() {
-                true => self.dirs.push(inode),
-                false => self.files.push(inode),
+            if record.is_directory() {
+                self.dirs.push(inode)
+            } else {
+                self.files.push(inode)
             }
         }
     }

@@ -67,9 +67,10 @@ impl Contents {
             return;
         }
         let (old_len, share) = (self.len, random.random::<f64>());
-        let len = match written.len > old_len && random.random_bool(0.7) {
-            true => old_len.max(random.random_range(old_len..written.len) / SECTOR * SECTOR),
-            false => written.len,
+        let len = if written.len > old_len && random.random_bool(0.7) {
+            old_len.max(random.random_range(old_len..written.len) / SECTOR * SECTOR)
+        } else {
+            written.len
         };
         for (number, page) in &written.pages {
             for (at, sector) in (number * PAGE..).step_by(SECTOR).zip(page.chunks(SECTOR)) {

@@ -109,9 +109,10 @@ impl Kernel {
 
     /// Resolves a path whose last name may be missing.
     fn entry(&self, directory: usize, path: &[u8]) -> Answer<Entry> {
-        let directory = match path.starts_with(b"/") || directory as c_int == AT_FDCWD {
-            true => self.files.root(),
-            false => Rc::clone(&self.file(directory)?.node),
+        let directory = if path.starts_with(b"/") || directory as c_int == AT_FDCWD {
+            self.files.root()
+        } else {
+            Rc::clone(&self.file(directory)?.node)
         };
         let mut entry = Entry {
             node: Some(Rc::clone(&directory)),
@@ -236,10 +237,12 @@ impl Kernel {
             None if flags & O_CREAT == 0 => return errno(ENOENT),
             _ => self.create(entry, S_IFREG, mode)?,
         };
-        match node.borrow().is_directory() {
-            true if flags & O_ACCMODE != O_RDONLY => return errno(EISDIR),
-            false if flags & O_DIRECTORY != 0 => return errno(ENOTDIR),
-            _ => {}
+        if node.borrow().is_directory() {
+            if flags & O_ACCMODE != O_RDONLY {
+                return errno(EISDIR);
+            }
+        } else if flags & O_DIRECTORY != 0 {
+            return errno(ENOTDIR);
         }
         if flags & O_TRUNC != 0 {
             node.borrow_mut().contents.resize(0);

@@ -218,12 +218,13 @@ impl Kernel {
     fn send(&mut self, socket: &Rc<Socket>, to: SocketAddrV4, bytes: &[u8]) -> Answer {
         self.note(bytes);
         let mut from = self.network.local(socket)?;
-        let (source, target) = match to.ip().is_loopback() {
-            true => (Ipv4Addr::LOCALHOST, socket.host),
-            false => (
+        let (source, target) = if to.ip().is_loopback() {
+            (Ipv4Addr::LOCALHOST, socket.host)
+        } else {
+            (
                 address_of(socket.host),
                 to.ip().to_bits().wrapping_sub(FIRST_ADDRESS.to_bits()) as usize,
-            ),
+            )
         };
         if from.ip().is_unspecified() {
             from.set_ip(source);

@@ -8,10 +8,7 @@ use std::time::{Duration, Instant};
 #[test]
 fn many_clients_append_through_three_changes_of_leaders() -> Result<()> {
     // Unpaced, at over a thousand records a second, the appends would end before the first fault.
-    let (writers, records, pace) = match is_long() {
-        true => (100, 1_000, 0),
-        false => (30, 120, 50),
-    };
+    let (writers, records, pace) = if is_long() { (100, 1_000, 0) } else { (30, 120, 50) };
     let setup = Setup {
         name: "many_clients_append_through_three_changes_of_leaders",
         metaservers: 3,

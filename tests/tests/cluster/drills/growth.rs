@@ -52,9 +52,10 @@ fn grow(drill: &mut Drill) -> Result<String> {
 
 fn kill(drill: &mut Drill, server: &str) -> Result<()> {
     drill.strike_and(&Fault::Killed(vec![server.to_owned()]), |drill| {
-        match server.starts_with("metaserver") {
-            true => drill.wait_for_another_leader(server)?,
-            false => drill.wait_until_down(server)?,
+        if server.starts_with("metaserver") {
+            drill.wait_for_another_leader(server)?
+        } else {
+            drill.wait_until_down(server)?
         }
         Ok(GAP_MAX)
     })

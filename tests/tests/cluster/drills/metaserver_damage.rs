@@ -238,9 +238,10 @@ fn a_metaserver_is_damaged_a_hundred_times() -> Result<()> {
         for round in 1..=rounds {
             drill.load.begin_period();
             let kills_leader = round.is_multiple_of(KILL_LEADER_EVERY);
-            let damage = match kills_leader {
-                true => KINDS[round / KILL_LEADER_EVERY % KINDS.len()],
-                false => KINDS[drill.random.random_range(0..KINDS.len())],
+            let damage = if kills_leader {
+                KINDS[round / KILL_LEADER_EVERY % KINDS.len()]
+            } else {
+                KINDS[drill.random.random_range(0..KINDS.len())]
             };
             let ([leader, third], third_lags) =
                 (OTHERS, round.is_multiple_of(2 * KILL_LEADER_EVERY));
@@ -253,9 +254,10 @@ fn a_metaserver_is_damaged_a_hundred_times() -> Result<()> {
                 drill.load.wait_for_progress(2, GAP_MAX)?;
             }
             // A stop flushes the state into tables, and a kill leaves it to the log.
-            match drill.random.random_bool(0.5) {
-                true => drill.cluster.stop(VICTIM)?,
-                false => drill.cluster.kill(VICTIM)?,
+            if drill.random.random_bool(0.5) {
+                drill.cluster.stop(VICTIM)?
+            } else {
+                drill.cluster.kill(VICTIM)?
             }
             copy(&dir, &current)?;
             let noticed = times_noticed(drill)?;

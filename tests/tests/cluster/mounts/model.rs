@@ -39,10 +39,9 @@ fn check_in(is_spread: bool, kind: Kind, mounts: usize, few: u64, options: &str)
         let mount = |place: &Path| {
             let mut command = dev.quarry(["mount", "--allow-other"]);
             command.env("QUARRY_TEST_EAGER_ADOPTION", "1");
-            command.arg("-o").arg(match place.ends_with(WITNESS) {
-                true => "strict",
-                false => options,
-            });
+            command
+                .arg("-o")
+                .arg(if place.ends_with(WITNESS) { "strict" } else { options });
             Mount::new(command, place)
         };
         let mut arena = Arena::new(&local, &places, &mount)?;

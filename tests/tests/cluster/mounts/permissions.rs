@@ -262,10 +262,8 @@ fn cached_names_need_search_permission(everybodys: &Mount, users: &Mount) -> Res
         // The second pass uses the kernel's cache.
         for _ in 0..2 {
             let found = ["file", "below", "none"].map(|name| errno(own.join(name).metadata()));
-            let expected = match may {
-                true => [None, None, Some(libc::ENOENT)],
-                false => [Some(libc::EACCES); 3],
-            };
+            let expected =
+                if may { [None, None, Some(libc::ENOENT)] } else { [Some(libc::EACCES); 3] };
             ensure!(found == expected, "after {after}: {found:?}");
         }
         Ok(())

@@ -24,9 +24,10 @@ pub fn contents(dir: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
-        match path.is_dir() {
-            true => files.extend(contents(&path)?),
-            false => files.extend([(path.clone(), fs::read(&path)?)]),
+        if path.is_dir() {
+            files.extend(contents(&path)?)
+        } else {
+            files.extend([(path.clone(), fs::read(&path)?)])
         }
     }
     Ok(files)

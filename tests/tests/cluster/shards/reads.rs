@@ -74,13 +74,12 @@ impl Tree {
         let client = &self.client;
         client.mkdir_all(self.top.as_bytes(), 0o755).await?;
         for (path, shard) in DIRECTORIES {
-            let made = match self.is_spread {
-                true => {
-                    client
-                        .mkdir_in_shard(&self.at(path), 0o755, ShardId(shard))
-                        .await?
-                }
-                false => client.mkdir(&self.at(path), 0o755).await?,
+            let made = if self.is_spread {
+                client
+                    .mkdir_in_shard(&self.at(path), 0o755, ShardId(shard))
+                    .await?
+            } else {
+                client.mkdir(&self.at(path), 0o755).await?
             };
             ensure!(!self.is_spread || made.inode.shard() == ShardId(shard));
         }

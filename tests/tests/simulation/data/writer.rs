@@ -32,9 +32,10 @@ impl Writer {
         while world.has_faults() {
             world.think(3_000..20_000).await;
             for _ in 0..world.number(0..4) {
-                let result = match world.chance(60) {
-                    true => Box::pin(self.step()).await,
-                    false => self.read_any().await,
+                let result = if world.chance(60) {
+                    Box::pin(self.step()).await
+                } else {
+                    self.read_any().await
                 };
                 result.unwrap_or_else(|error| self.files.tolerate(&error));
             }

@@ -123,9 +123,10 @@ impl Generator {
     }
 
     fn used_key(&self) -> Key {
-        let keys = match self.world.chance(20) {
-            true => self.recent.clone(),
-            false => self.entries.keys().copied().collect(),
+        let keys = if self.world.chance(20) {
+            self.recent.clone()
+        } else {
+            self.entries.keys().copied().collect()
         };
         self.world.pick(&keys).unwrap_or_else(|| self.any_key())
     }
@@ -169,13 +170,14 @@ impl Generator {
             14..31 => self.create(self.any_key(), false),
             31..38 => self.create(used, false),
             38..57 => Some(
-                match self
+                if self
                     .entries
                     .get(&used)
                     .is_some_and(|inode| self.tags[inode].is_directory())
                 {
-                    true => Step::Rmdir(self.aim_at(used)),
-                    false => Step::Unlink(self.aim_at(used)),
+                    Step::Rmdir(self.aim_at(used))
+                } else {
+                    Step::Unlink(self.aim_at(used))
                 },
             ),
             kind => {

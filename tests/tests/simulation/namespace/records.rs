@@ -111,9 +111,10 @@ fn copy_tree(from: &Path, to: &Path) -> Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let (from, to) = (entry.path(), to.join(entry.file_name()));
-        match from.is_dir() {
-            true => copy_tree(&from, &to)?,
-            false => fs::write(to, fs::read(from)?)?,
+        if from.is_dir() {
+            copy_tree(&from, &to)?
+        } else {
+            fs::write(to, fs::read(from)?)?
         }
     }
     Ok(())

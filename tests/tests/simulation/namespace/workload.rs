@@ -169,14 +169,15 @@ impl Worker {
         Some(match step {
             Step::Create(place, tag) if tag.is_directory() => {
                 let ((parent, name), mode) = (parts(place), tag.0.into());
-                match self.world.chance(75) {
-                    true => Op::MkdirInShard {
+                if self.world.chance(75) {
+                    Op::MkdirInShard {
                         parent,
                         name,
                         mode,
                         shard: self.generator().shard(),
-                    },
-                    false => Op::Mkdir { parent, name, mode },
+                    }
+                } else {
+                    Op::Mkdir { parent, name, mode }
                 }
             }
             Step::Unlink(place) => {

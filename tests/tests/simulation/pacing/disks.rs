@@ -201,9 +201,10 @@ impl Disks {
     }
 
     fn request(&mut self, device: usize) {
-        let disk = match self.site.is_one_machine {
-            true => self.random.random_range(0..self.site.disks()),
-            false => device,
+        let disk = if self.site.is_one_machine {
+            self.random.random_range(0..self.site.disks())
+        } else {
+            device
         };
         let now = self.now();
         self.budgets[disk].begin_request(now);

@@ -160,9 +160,10 @@ pub fn check(history: &[Call]) -> Verdict {
         };
         recorded.expect("a call starts before it ends");
     }
-    match tester.is_consistent() {
-        true => Verdict::Linearizable,
-        false => Verdict::NotLinearizable,
+    if tester.is_consistent() {
+        Verdict::Linearizable
+    } else {
+        Verdict::NotLinearizable
     }
 }
 

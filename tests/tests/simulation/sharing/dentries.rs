@@ -163,9 +163,10 @@ impl Member {
         let cache = self.client.metadata_cache_of(dir);
         let is_covered = cache.name(dir, name, Instant::now()) == Some(inode);
         let mut dentries = lock(&self.kernel.dentries);
-        match is_covered {
-            true => dentries.insert((dir, name.to_vec()), inode),
-            false => dentries.remove(&(dir, name.to_vec())),
+        if is_covered {
+            dentries.insert((dir, name.to_vec()), inode)
+        } else {
+            dentries.remove(&(dir, name.to_vec()))
         };
     }
 

@@ -72,12 +72,11 @@ async fn prepare(admin: &Client) -> Result<(ClientFile, String)> {
     if is_new || !is_set_up {
         make_directories(admin, &job_user).await?;
     }
-    let file = match is_set_up {
-        true => admin.renew_user(GATEWAY_USER).await?,
-        false => {
-            let groups = [GATEWAY_GROUP.to_owned()];
-            add_user(admin, GATEWAY_USER, &groups).await?.1
-        }
+    let file = if is_set_up {
+        admin.renew_user(GATEWAY_USER).await?
+    } else {
+        let groups = [GATEWAY_GROUP.to_owned()];
+        add_user(admin, GATEWAY_USER, &groups).await?.1
     };
     Ok((file, job_user.name))
 }

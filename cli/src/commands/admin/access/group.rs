@@ -147,9 +147,10 @@ impl Listed {
     }
 
     fn text(&self) -> String {
-        match self.members.is_empty() {
-            true => format!("{}: no members", self.title()),
-            false => format!("{}: {}", self.title(), self.members.join(", ")),
+        if self.members.is_empty() {
+            format!("{}: no members", self.title())
+        } else {
+            format!("{}: {}", self.title(), self.members.join(", "))
         }
     }
 

@@ -72,10 +72,7 @@ fn print(context: &Context, status: &KeyStatus) -> Result<()> {
         }));
     }
     let accepted: Vec<String> = accepted.map(|key| key.to_string()).collect();
-    let rotating = match status.rotating {
-        true => " (a rotation is in progress)",
-        false => "",
-    };
+    let rotating = if status.rotating { " (a rotation is in progress)" } else { "" };
     context.print(&format!(
         "signing key    {}, since {}{rotating}\naccepted keys  {}\n",
         status.signing.0,

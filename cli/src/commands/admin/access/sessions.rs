@@ -157,11 +157,12 @@ fn clients_text(clients: &[ClientInfo]) -> String {
     for client in clients {
         let remote = client.remote.as_ref();
         let origin = remote.and_then(|remote| remote.origin.as_ref());
-        let renewed = match client.sessions.is_empty() {
-            true => Some("no session".to_owned()),
-            false => client
+        let renewed = if client.sessions.is_empty() {
+            Some("no session".to_owned())
+        } else {
+            client
                 .silent_for()
-                .map(|time| format!("{}s ago", time.as_secs())),
+                .map(|time| format!("{}s ago", time.as_secs()))
         };
         let cells = [
             Some(client.id.to_string()),
@@ -212,10 +213,7 @@ fn files_text(clients: &[ClientInfo], paths: &Paths, limit: usize) -> String {
             table.row(vec![id, format!("{} more (--all)", files.len() - limit)]);
         }
     }
-    match is_empty {
-        true => String::new(),
-        false => format!("\n{}", table.text()),
-    }
+    if is_empty { String::new() } else { format!("\n{}", table.text()) }
 }
 
 fn client_json(client: &ClientInfo, paths: &Paths) -> Value {

@@ -46,9 +46,10 @@ impl Dashboard {
         let file = &found.1;
         if self.print_ca {
             let pem = to_pem(file.identity()?.authority());
-            return match context.json {
-                true => context.print_json(&json!({ "certificate": pem })),
-                false => context.print(&pem),
+            return if context.json {
+                context.print_json(&json!({ "certificate": pem }))
+            } else {
+                context.print(&pem)
             };
         }
         #[cfg(feature = "servers")]
@@ -56,9 +57,10 @@ impl Dashboard {
             let object = json!({
                 "url": url, "user": user, "metaserver": null, "expires_in_seconds": null, "fingerprint": null,
             });
-            return match context.json {
-                true => context.print_json(&object),
-                false => context.print(&format!("{url}\n")),
+            return if context.json {
+                context.print_json(&object)
+            } else {
+                context.print(&format!("{url}\n"))
             };
         }
         let (server, link) = interruptible(Box::pin(first_link(file, self.server))).await?;
@@ -114,12 +116,11 @@ async fn first_link(file: &ClientFile, wanted: Option<ServerId>) -> Result<(Serv
         };
         reasons.push_str(&format!("\n  metaserver {server}: {reason}"));
     }
-    let remedy = match has_none {
-        true => {
-            ": restart a metaserver with --dashboard-listen :7443 (for a development cluster, \
+    let remedy = if has_none {
+        ": restart a metaserver with --dashboard-listen :7443 (for a development cluster, \
                  'quarry dev --detach' prints the address)"
-        }
-        false => "",
+    } else {
+        ""
     };
     Err(anyhow!("no dashboard is available{remedy}{reasons}"))
 }

@@ -72,17 +72,19 @@ impl Scrub {
             Action::Status => {
                 let ask = async |client: &Client| Ok(client.scrub_status().await?);
                 let status = context.ask(ask).await?;
-                return match context.json {
-                    true => context.print_json(&Report(&status).json()),
-                    false => context.print(&Report(&status).text()),
+                return if context.json {
+                    context.print_json(&Report(&status).json())
+                } else {
+                    context.print(&Report(&status).text())
                 };
             }
         };
         let ask = async |client: &Client| Ok(client.change_scrub(change).await?);
         let status = context.with_client(ask).await?;
-        match context.json {
-            true => context.print_json(&Report(&status).json()),
-            false => context.print(&confirmation(change, &status)),
+        if context.json {
+            context.print_json(&Report(&status).json())
+        } else {
+            context.print(&confirmation(change, &status))
         }
     }
 }
@@ -106,16 +108,14 @@ fn confirmation(change: ScrubChange, status: &ScrubStatus) -> String {
 async fn start_and_wait(context: &Context, disk: Option<DiskId>) -> Result<()> {
     let scrub = async |client: &Client| scrub::start_and_wait(client, disk, !context.json).await;
     let outcome = context.with_transfer_client(scrub).await?;
-    match context.json {
-        true => context.print_json(&outcome.json())?,
-        false => context.print(&outcome.text())?,
+    if context.json {
+        context.print_json(&outcome.json())?
+    } else {
+        context.print(&outcome.text())?
     }
     let problems = outcome.problems();
     for problem in &problems {
         note!("quarry: scrub: {problem}");
     }
-    match problems.is_empty() {
-        true => Ok(()),
-        false => Err(Reported.into()),
-    }
+    if problems.is_empty() { Ok(()) } else { Err(Reported.into()) }
 }

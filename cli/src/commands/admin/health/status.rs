@@ -87,9 +87,10 @@ impl Status {
                     None => client.insert(connect(found.clone(), Options::default()).await?),
                 };
                 let cluster = ClusterReport::of(client).await?;
-                let listed = match self.workers && !context.json {
-                    true => format!("\n{}", workers::list(client).await?),
-                    false => String::new(),
+                let listed = if self.workers && !context.json {
+                    format!("\n{}", workers::list(client).await?)
+                } else {
+                    String::new()
                 };
                 Ok((cluster, listed))
             });
@@ -126,10 +127,7 @@ impl Status {
             }
             None => return Err(error),
         }
-        match self.watch {
-            true => Ok(()),
-            false => Err(Reported.into()),
-        }
+        if self.watch { Ok(()) } else { Err(Reported.into()) }
     }
 
     /// Frames the text for output. With `--watch` on a terminal it replaces the previous screen.

@@ -57,9 +57,10 @@ impl WhatIf {
             if context.json {
                 context.print("{\n  \"files\": [")?;
             }
-            let counts = match self.no_files {
-                true => None,
-                false => Some(print_files(context, client, &impact).await?),
+            let counts = if self.no_files {
+                None
+            } else {
+                Some(print_files(context, client, &impact).await?)
             };
             if !context.json {
                 let heading = self.heading(&impact.disks);

@@ -90,9 +90,10 @@ impl Convert {
 async fn set_pace(context: &Context, percent: u8) -> Result<()> {
     let set = async |client: &Client| Ok(client.set_convert_pace(percent).await?);
     context.ask(set).await?;
-    match context.json {
-        true => context.print_json(&json!({ "pace_percent": percent })),
-        false => context.print(&(pace_text(percent) + "\n")),
+    if context.json {
+        context.print_json(&json!({ "pace_percent": percent }))
+    } else {
+        context.print(&(pace_text(percent) + "\n"))
     }
 }
 
@@ -116,12 +117,13 @@ async fn to_replicas(context: &Context, dir: &RemotePath, wait: bool) -> Result<
         let fields = json!({ "to": "replicas", "done": wait });
         return context.print_json(&json_object(&[("path", dir.bytes())], fields));
     }
-    context.print(&match wait {
-        true => format!("{} is stored as replicas\n", dir.shown()),
-        false => format!(
+    context.print(&if wait {
+        format!("{} is stored as replicas\n", dir.shown())
+    } else {
+        format!(
             "converting {} to replicas: 'quarry convert status' shows the progress\n",
             dir.shown()
-        ),
+        )
     })
 }
 
@@ -167,9 +169,10 @@ async fn status(context: &Context) -> Result<()> {
         Ok((status, client.convert_skipped().await?, listed))
     };
     let (status, skipped, listed) = Box::pin(context.ask(ask)).await?;
-    match context.json {
-        true => context.print_json(&to_json(&status, skipped, &listed)),
-        false => context.print(&to_text(&status, skipped, &listed)),
+    if context.json {
+        context.print_json(&to_json(&status, skipped, &listed))
+    } else {
+        context.print(&to_text(&status, skipped, &listed))
     }
 }
 

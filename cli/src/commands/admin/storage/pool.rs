@@ -148,11 +148,10 @@ impl Pool {
                 let listing =
                     Box::pin(context.ask(async |client| Listing::fetch(client).await)).await?;
                 let pools = listing.status.pools.iter();
-                match context.json {
-                    true => {
-                        context.print_json(&pools.map(|pool| to_json(&listing, pool)).collect())
-                    }
-                    false => context.print(&to_text(&listing)),
+                if context.json {
+                    context.print_json(&pools.map(|pool| to_json(&listing, pool)).collect())
+                } else {
+                    context.print(&to_text(&listing))
                 }
             }
         }
@@ -361,9 +360,10 @@ fn to_text(
         let (redundancy, rules) = (pool.redundancy, Rules::of(pool));
         table.row(vec![
             id.to_string(),
-            match rules.is_closed {
-                true => format!("{} (removing)", pool.name),
-                false => pool.name.clone(),
+            if rules.is_closed {
+                format!("{} (removing)", pool.name)
+            } else {
+                pool.name.clone()
             },
             match redundancy.scheme() {
                 Some(scheme) => format!("erasure {scheme}"),

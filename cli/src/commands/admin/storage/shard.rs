@@ -192,16 +192,18 @@ fn print_list(context: &Context, shards: &ShardTable) -> Result<()> {
         value["state"] = state.into();
         all.push(value);
     }
-    match context.json {
-        true => context.print_json(&Value::Array(all)),
-        false => context.print(&table.text()),
+    if context.json {
+        context.print_json(&Value::Array(all))
+    } else {
+        context.print(&table.text())
     }
 }
 
 fn print_status(context: &Context, shards: &[ShardStatus]) -> Result<()> {
-    match context.json {
-        true => context.print_json(&Report(shards).json())?,
-        false => context.print(&Report(shards).text())?,
+    if context.json {
+        context.print_json(&Report(shards).json())?
+    } else {
+        context.print(&Report(shards).text())?
     }
     let mut outcome = Ok(());
     for error in shards

@@ -113,9 +113,10 @@ impl Change for NewPermissions {
             )
         };
         let (path, from, to) = (quoted(path), text(old), text(new));
-        match from == to {
-            true => (false, format!("mode of {path} retained as {to}")),
-            false => (true, format!("mode of {path} changed from {from} to {to}")),
+        if from == to {
+            (false, format!("mode of {path} retained as {to}"))
+        } else {
+            (true, format!("mode of {path} changed from {from} to {to}"))
         }
     }
 }

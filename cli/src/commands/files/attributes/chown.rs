@@ -121,12 +121,13 @@ impl Change for NewOwner {
         };
         let what = self.set.uid.map_or("group", |_| "ownership");
         let (path, from, to) = (quoted(path), text(old), text(new));
-        match from == to {
-            true => (false, format!("{what} of {path} retained as {to}")),
-            false => (
+        if from == to {
+            (false, format!("{what} of {path} retained as {to}"))
+        } else {
+            (
                 true,
                 format!("changed {what} of {path} from {from} to {to}"),
-            ),
+            )
         }
     }
 }

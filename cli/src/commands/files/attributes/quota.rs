@@ -59,9 +59,10 @@ fn is_none(text: &str) -> bool {
 }
 
 fn byte_limit(text: &str) -> Result<LimitChange, String> {
-    match is_none(text) {
-        true => Ok(LimitChange::Remove),
-        false => size(text).map(LimitChange::Set),
+    if is_none(text) {
+        Ok(LimitChange::Remove)
+    } else {
+        size(text).map(LimitChange::Set)
     }
 }
 
@@ -138,10 +139,7 @@ async fn change(context: &Context, dir: &RemotePath, limits: QuotaChange) -> Res
             );
         }
     }
-    match context.json {
-        true => print(context, &quotas, ""),
-        false => Ok(()),
-    }
+    if context.json { print(context, &quotas, "") } else { Ok(()) }
 }
 
 fn is_over(status: &QuotaStatus) -> bool {

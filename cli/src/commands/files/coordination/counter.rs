@@ -65,12 +65,11 @@ impl Counter {
                 }
             })
             .await?;
-        match context.json {
-            true => {
-                let object = json_object(&[("path", path.bytes())], json!({ "value": value }));
-                context.print_json(&object)
-            }
-            false => context.print(&format!("{value}\n")),
+        if context.json {
+            let object = json_object(&[("path", path.bytes())], json!({ "value": value }));
+            context.print_json(&object)
+        } else {
+            context.print(&format!("{value}\n"))
         }
     }
 }

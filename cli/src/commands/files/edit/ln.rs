@@ -94,9 +94,10 @@ impl Ln {
 
     fn parse(&self, typed: &OsString) -> Result<Source> {
         let is_absolute = typed.as_bytes().starts_with(b"/") || RemotePath::is_url(typed);
-        Ok(match is_absolute || self.relative || !self.symbolic {
-            true => Source::Path(RemotePath::parse(typed)?),
-            false => Source::Text(typed.as_bytes().to_vec()),
+        Ok(if is_absolute || self.relative || !self.symbolic {
+            Source::Path(RemotePath::parse(typed)?)
+        } else {
+            Source::Text(typed.as_bytes().to_vec())
         })
     }
 
@@ -155,12 +156,11 @@ impl Ln {
             bail!("{}: the name of a link cannot end in '/'", link.shown());
         }
         arrivals.check(&there, &escaped(source), &link)?;
-        let stored = match self.relative {
-            true => {
-                let dir = canonical(client, directory_of(&link)).await?;
-                relative(&canonical(client, source).await?, &dir)
-            }
-            false => source.to_vec(),
+        let stored = if self.relative {
+            let dir = canonical(client, directory_of(&link)).await?;
+            relative(&canonical(client, source).await?, &dir)
+        } else {
+            source.to_vec()
         };
         let mut op = self.creation(client, &stored, &there).await?;
         if there.attr.is_some() && (self.force || self.interactive) {
@@ -192,9 +192,10 @@ impl Ln {
                 mtime: None,
             });
         }
-        let attr = match self.logical {
-            true => client.stat(source).await?,
-            false => client.lstat(source).await?,
+        let attr = if self.logical {
+            client.stat(source).await?
+        } else {
+            client.lstat(source).await?
         };
         if attr.kind == FileKind::Directory {
             bail!(
@@ -233,13 +234,15 @@ async fn check_replaceable(
     if (there.attr.as_ref()).is_some_and(|old| old.kind == FileKind::Directory) {
         bail!("{}: cannot replace a directory with a link", link.shown());
     }
-    let path = match source.starts_with(b"/") {
-        true => source.to_vec(),
-        false => [directory_of(link), source].concat(),
+    let path = if source.starts_with(b"/") {
+        source.to_vec()
+    } else {
+        [directory_of(link), source].concat()
     };
-    match leads_to(client, &path, there).await? {
-        true => Err(same_file(&escaped(source), link)),
-        false => Ok(()),
+    if leads_to(client, &path, there).await? {
+        Err(same_file(&escaped(source), link))
+    } else {
+        Ok(())
     }
 }
 

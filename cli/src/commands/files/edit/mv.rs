@@ -115,25 +115,27 @@ impl Mv {
         }
         // A file that appears after -u or -i has found the name free must not be replaced.
         let must_be_free = there.attr.is_none() && (self.update || self.interactive);
-        let mode = match self.no_clobber || must_be_free {
-            true => RenameMode::NoReplace,
-            false => RenameMode::Replace,
+        let mode = if self.no_clobber || must_be_free {
+            RenameMode::NoReplace
+        } else {
+            RenameMode::Replace
         };
         let is_hard_link = (there.attr.as_ref()).is_some_and(|old| old.inode == source.inode);
         let (parent, name) = (here.parent.inode, here.name.clone());
-        let op = match is_hard_link && mode == RenameMode::Replace {
+        let op = if is_hard_link && mode == RenameMode::Replace {
             // A rename would do nothing. Unlink only while the other link exists, so that the file keeps one.
-            true => Op::List {
+            Op::List {
                 expectations: vec![unchanged(&here), unchanged(&there)],
                 ops: vec![Op::Unlink { parent, name }],
-            },
-            false => Op::Rename {
+            }
+        } else {
+            Op::Rename {
                 from: parent,
                 from_name: name,
                 to: there.parent.inode,
                 to_name: there.name.clone(),
                 mode,
-            },
+            }
         };
         let moved = match client.mutate(op).await {
             Err(error) if error.code == Code::CrossDevice && source.kind != FileKind::Directory => {

@@ -160,9 +160,10 @@ impl Rm {
         attr: Attr,
         verbose: &Verbose,
     ) -> Result<()> {
-        let contents = match verbose.is_on() {
-            true => contents_first(client, WalkEntry::top(path.bytes(), attr)).await,
-            false => Vec::new(),
+        let contents = if verbose.is_on() {
+            contents_first(client, WalkEntry::top(path.bytes(), attr)).await
+        } else {
+            Vec::new()
         };
         let mut failures = Failures::new(context.command);
         let failed = |error: Error| failures.report(&error.into());

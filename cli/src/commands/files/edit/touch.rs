@@ -77,9 +77,10 @@ impl Touch {
                 let given = self.date.or(self.stamp).map_or(SetTime::Now, SetTime::To);
                 let (atime, mtime) = match &reference {
                     Some(path) => {
-                        let attr = match self.no_dereference {
-                            true => client.lstat(path.bytes()).await?,
-                            false => client.stat(path.bytes()).await?,
+                        let attr = if self.no_dereference {
+                            client.lstat(path.bytes()).await?
+                        } else {
+                            client.stat(path.bytes()).await?
                         };
                         (SetTime::To(attr.atime), SetTime::To(attr.mtime))
                     }

@@ -98,9 +98,10 @@ impl Df {
                 };
                 operands.push((path.shown().to_string(), client.visible_quotas(dir).await?));
             }
-            let report = match self.detail || context.json {
-                true => Some(SpaceReport::fetch(client).await?),
-                false => None,
+            let report = if self.detail || context.json {
+                Some(SpaceReport::fetch(client).await?)
+            } else {
+                None
             };
             let space = self.space(client, report.as_ref()).await?;
             Ok((space, operands, report))
@@ -134,15 +135,19 @@ impl Df {
             (.., true) => (1 << 20, ["1M-blocks", "Used", "Available", "Use%"]),
             _ => (1 << 10, ["1K-blocks", "Used", "Available", "Use%"]),
         };
-        let number = |value: u64| match self.human_readable {
-            true => human(value),
-            false => value.div_ceil(unit).to_string(),
+        let number = |value: u64| {
+            if self.human_readable {
+                human(value)
+            } else {
+                value.div_ceil(unit).to_string()
+            }
         };
         let mut table = Table::new(&[&["Filesystem"], &columns[..]].concat(), &[1, 2, 3, 4]);
         for (name, space) in rows {
-            let (total, free, in_cluster) = match self.inodes {
-                true => (space.files, space.files_free, cluster.files_free),
-                false => (space.total, space.free, cluster.free),
+            let (total, free, in_cluster) = if self.inodes {
+                (space.files, space.files_free, cluster.files_free)
+            } else {
+                (space.total, space.free, cluster.free)
             };
             let used = total.saturating_sub(free);
             let percent = match total {

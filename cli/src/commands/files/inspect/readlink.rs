@@ -55,15 +55,14 @@ impl Readlink {
                 false => b"\n",
             };
             for_each(context, &paths, async |path| {
-                let target = match resolves {
-                    true => self.canonical(client, path).await?,
-                    false => {
-                        self.at
-                            .client(client, path)
-                            .await?
-                            .read_link(path.bytes())
-                            .await?
-                    }
+                let target = if resolves {
+                    self.canonical(client, path).await?
+                } else {
+                    self.at
+                        .client(client, path)
+                        .await?
+                        .read_link(path.bytes())
+                        .await?
                 };
                 if !context.json {
                     return context.print_bytes(&[&context.name(&target), end].concat());

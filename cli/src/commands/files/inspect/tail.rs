@@ -146,10 +146,7 @@ impl Printer<'_> {
     ) -> Result<()> {
         let shown = file.path.shown();
         // The name is looked up first, so that all of a rotated file is printed before its replacement.
-        let named = match by_name {
-            true => Some(client.stat(file.path.bytes()).await),
-            false => None,
-        };
+        let named = if by_name { Some(client.stat(file.path.bytes()).await) } else { None };
         if let Some((inode, offset)) = file.position {
             match client.stat_inode(inode).await {
                 Ok(attr) if attr.size == offset => {}

@@ -179,13 +179,15 @@ impl Drawing<'_> {
                 .tree
                 .level
                 .is_none_or(|level| self.open.len() < level as usize);
-        match is_directory {
-            true => self.directories += 1,
-            false => self.files += 1,
+        if is_directory {
+            self.directories += 1
+        } else {
+            self.files += 1
         }
-        match self.context.json {
-            true => self.json(&entry, target.as_deref(), descends)?,
-            false => self.line(&entry, target.as_deref(), is_last)?,
+        if self.context.json {
+            self.json(&entry, target.as_deref(), descends)?
+        } else {
+            self.line(&entry, target.as_deref(), is_last)?
         }
         if !descends {
             return Ok(None);

@@ -56,12 +56,13 @@ fn init_logging() {
 }
 
 fn announce_ready(context: &Context, place: &Path) {
-    match context.json {
-        true => announce(""),
-        false => announce(&format!(
+    if context.json {
+        announce("")
+    } else {
+        announce(&format!(
             "{} is ready; press Ctrl-C to unmount\n",
             place.display()
-        )),
+        ))
     }
 }
 

@@ -48,9 +48,10 @@ impl Check {
     /// The trees differ, or they could not be compared completely.
     pub async fn run(self, context: &Context) -> Result<()> {
         let first = Operand::parse(&self.local)?;
-        let second = match first.is_local() && !RemotePath::is_url(&self.remote) {
-            true => Operand::Remote(RemotePath::parse(&self.remote)?),
-            false => Operand::parse(&self.remote)?,
+        let second = if first.is_local() && !RemotePath::is_url(&self.remote) {
+            Operand::Remote(RemotePath::parse(&self.remote)?)
+        } else {
+            Operand::parse(&self.remote)?
         };
         let mut options = CheckOptions::default();
         options.size_only = self.size_only;

@@ -175,10 +175,7 @@ impl Cp {
     }
 
     fn keep(&self) -> Keep {
-        match self.preserve {
-            true => Keep::All,
-            false => Keep::Permissions { mask: umask() },
-        }
+        if self.preserve { Keep::All } else { Keep::Permissions { mask: umask() } }
     }
 
     /// Copies one operand. Failures inside a tree go to the reporter and are not returned.

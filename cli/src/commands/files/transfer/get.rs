@@ -189,11 +189,12 @@ impl Get {
             let transfer = reporter.transfer.clone();
             async move {
                 let (client, from, to) = (&job.client, job.remote.bytes(), &job.local);
-                let done = match job.is_tree {
-                    true => Box::pin(get_tree(client, from, to, &transfer))
+                let done = if job.is_tree {
+                    Box::pin(get_tree(client, from, to, &transfer))
                         .await
-                        .map(drop),
-                    false => get_file(client, from, to, &transfer).await.map(drop),
+                        .map(drop)
+                } else {
+                    get_file(client, from, to, &transfer).await.map(drop)
                 };
                 (from.to_vec(), to.as_os_str().as_bytes().to_vec(), done)
             }

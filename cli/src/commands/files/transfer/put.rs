@@ -192,9 +192,10 @@ async fn plan(
         }
         _ => false,
     };
-    let target = match is_new {
-        true => Target::As(remote.clone()),
-        false => Target::find(client, remote, local.len() > 1).await?,
+    let target = if is_new {
+        Target::As(remote.clone())
+    } else {
+        Target::find(client, remote, local.len() > 1).await?
     };
     let mut jobs: Vec<Job> = Vec::new();
     let mut taken: HashMap<Vec<u8>, Vec<usize>> = HashMap::new();
@@ -213,10 +214,10 @@ async fn plan(
         };
         check_kinds(client, &path, is_directory, &remote).await?;
         // A link on the command line is followed; links inside a tree are preserved.
-        let local = match is_directory {
-            true => std::fs::canonicalize(&path)
-                .with_context(|| escaped(path.as_os_str().as_bytes()))?,
-            false => path,
+        let local = if is_directory {
+            std::fs::canonicalize(&path).with_context(|| escaped(path.as_os_str().as_bytes()))?
+        } else {
+            path
         };
         let earlier = taken.entry(remote.bytes().to_vec()).or_default();
         if earlier.iter().any(|at| jobs[*at].local == local) {
@@ -257,9 +258,10 @@ async fn check_kinds(
     is_directory: bool,
     remote: &RemotePath,
 ) -> Result<()> {
-    let found = match is_directory {
-        true => lstat_if_exists(client, remote).await?,
-        false => stat_if_exists(client, remote).await?,
+    let found = if is_directory {
+        lstat_if_exists(client, remote).await?
+    } else {
+        stat_if_exists(client, remote).await?
     };
     let Some(attr) = found else {
         return Ok(());

@@ -58,10 +58,7 @@ async fn find(client: &Client, path: &RemotePath) -> Result<Vec<Row>> {
     let is_live = client.view() == View::Live;
     let mut rows = Vec::new();
     for (path, attr) in client.volumes(path.bytes(), usize::MAX).await? {
-        let is_in_use = match is_live {
-            true => client.is_volume_in_use(attr.inode).await,
-            false => Ok(false),
-        };
+        let is_in_use = if is_live { client.is_volume_in_use(attr.inode).await } else { Ok(false) };
         match is_in_use {
             // It was removed after the listing.
             Err(error) if error.code == Code::Stale => {}

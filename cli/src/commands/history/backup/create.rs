@@ -95,9 +95,10 @@ impl Create {
             warnings,
             ..
         } = made?;
-        let printed = match context.json {
-            true => context.print_json(&json(&id, &manifest)),
-            false => context.print(&format!("{id}\n")),
+        let printed = if context.json {
+            context.print_json(&json(&id, &manifest))
+        } else {
+            context.print(&format!("{id}\n"))
         };
         if !context.json {
             let below = manifest.below();
@@ -121,10 +122,7 @@ impl Create {
             note!("quarry: backup: {}: {}", escaped(&unread.path), unread.why);
         }
         printed?;
-        match manifest.unreadable().count() == 0 {
-            true => Ok(()),
-            false => Err(Incomplete.into()),
-        }
+        if manifest.unreadable().count() == 0 { Ok(()) } else { Err(Incomplete.into()) }
     }
 }
 

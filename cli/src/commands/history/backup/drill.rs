@@ -91,18 +91,17 @@ impl Drill {
         for (path, why) in &drilled.wrong {
             report_one(context.command, &anyhow!("{}: {why}", escaped(path)));
         }
-        match context.json {
-            true => {
-                let fields = json!({
-                    "id": id.as_str(),
-                    "files": drilled.files,
-                    "compared": drilled.compared,
-                    "wrong": drilled.wrong.len(),
-                    "recorded": recorded.is_ok(),
-                });
-                context.print_json(&json_object(&[("path", path)], fields))?;
-            }
-            false => context.print(&format!("{id} of {}: {}\n", escaped(path), text(&drilled)))?,
+        if context.json {
+            let fields = json!({
+                "id": id.as_str(),
+                "files": drilled.files,
+                "compared": drilled.compared,
+                "wrong": drilled.wrong.len(),
+                "recorded": recorded.is_ok(),
+            });
+            context.print_json(&json_object(&[("path", path)], fields))?;
+        } else {
+            context.print(&format!("{id} of {}: {}\n", escaped(path), text(&drilled)))?
         }
         if let Err(error) = recorded {
             note!("this drill was not recorded, so 'quarry doctor' will not see it: {error}");
@@ -114,10 +113,7 @@ impl Drill {
                 target.shown()
             );
         }
-        match drilled.wrong.is_empty() {
-            true => Ok(()),
-            false => Err(Reported.into()),
-        }
+        if drilled.wrong.is_empty() { Ok(()) } else { Err(Reported.into()) }
     }
 }
 
@@ -150,9 +146,10 @@ async fn source(context: &Context) -> Option<Client> {
 
 fn text(drilled: &DrillReport) -> String {
     let files = counted(drilled.files, "file", "files");
-    let with = match drilled.compared {
-        true => "compared with its snapshot",
-        false => "checked against its hashes only (its snapshot is unavailable)",
+    let with = if drilled.compared {
+        "compared with its snapshot"
+    } else {
+        "checked against its hashes only (its snapshot is unavailable)"
     };
     let wrong = match drilled.wrong.len() as u64 {
         0 => "no differences".to_owned(),

@@ -67,9 +67,10 @@ impl Init {
             })?,
             None => id?,
         };
-        match context.json {
-            true => context.print_json(&json!({ "id": id, "encrypted": password.is_some() })),
-            false => Ok(()),
+        if context.json {
+            context.print_json(&json!({ "id": id, "encrypted": password.is_some() }))
+        } else {
+            Ok(())
         }
     }
 }

@@ -40,20 +40,16 @@ impl List {
         let list = async |repository: Arc<_>| Ok(Repository::backups(&repository).await?);
         let backups = target.whole()?.open(context, &self.password, list).await?;
         let is_damaged = backups.iter().any(|backup| backup.manifest.is_err());
-        match context.json {
-            true => {
-                let shown = backups.iter().map(|backup| match &backup.manifest {
-                    Ok(manifest) => json(&backup.id, manifest),
-                    Err(error) => json!({ "id": backup.id.as_str(), "damaged": error.text }),
-                });
-                context.print_json(&shown.collect())?;
-            }
-            false => context.print(&text(&backups))?,
+        if context.json {
+            let shown = backups.iter().map(|backup| match &backup.manifest {
+                Ok(manifest) => json(&backup.id, manifest),
+                Err(error) => json!({ "id": backup.id.as_str(), "damaged": error.text }),
+            });
+            context.print_json(&shown.collect())?;
+        } else {
+            context.print(&text(&backups))?
         }
-        match is_damaged {
-            true => Err(Reported.into()),
-            false => Ok(()),
-        }
+        if is_damaged { Err(Reported.into()) } else { Ok(()) }
     }
 }
 

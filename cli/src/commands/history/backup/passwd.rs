@@ -56,9 +56,10 @@ impl Passwd {
             "The password of {} was changed.\n{NEXT_STEPS}",
             target.shown()
         );
-        match context.json {
-            true => context.print_json(&json!({ "id": id, "changed": true })),
-            false => Ok(()),
+        if context.json {
+            context.print_json(&json!({ "id": id, "changed": true }))
+        } else {
+            Ok(())
         }
     }
 

@@ -44,9 +44,10 @@ impl Forget {
             Ok(id)
         };
         let id = target.open(context, &self.password, forget).await?;
-        match context.json {
-            true => context.print_json(&json!({ "forgotten": [id.as_str()] })),
-            false => Ok(()),
+        if context.json {
+            context.print_json(&json!({ "forgotten": [id.as_str()] }))
+        } else {
+            Ok(())
         }
     }
 }
@@ -137,9 +138,10 @@ impl Prune {
         }
         if collected.waiting > 0 {
             let waiting = human(collected.waiting);
-            let when = match collected.at_work.is_empty() {
-                true => "by the first prune a day from now".to_owned(),
-                false => format!("when {} has ended", collected.at_work.join(" and ")),
+            let when = if collected.at_work.is_empty() {
+                "by the first prune a day from now".to_owned()
+            } else {
+                format!("when {} has ended", collected.at_work.join(" and "))
             };
             text.push_str(&format!(", {waiting} to be removed {when}"));
         }

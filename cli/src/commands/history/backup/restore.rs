@@ -120,24 +120,25 @@ impl Restore {
         for warning in &warnings {
             note!("quarry: {}: warning: {warning}", context.command);
         }
-        match context.json {
-            true => {
-                let mut summary = shown.json(failures.len(), 0);
-                summary["warnings"] = warnings.into();
-                summary["id"] = id.as_str().into();
-                summary["complete"] = (is_complete && failures.is_empty()).into();
-                context.print_json(&summary)?;
-            }
-            false => note!(
+        if context.json {
+            let mut summary = shown.json(failures.len(), 0);
+            summary["warnings"] = warnings.into();
+            summary["id"] = id.as_str().into();
+            summary["complete"] = (is_complete && failures.is_empty()).into();
+            context.print_json(&summary)?;
+        } else {
+            note!(
                 "{}, as of {} (backup {id})",
                 shown.summary("restored"),
                 local_rounded_up(manifest.snapshot.at.time())
-            ),
+            )
         }
-        match failures.is_empty() {
-            true if is_complete => Ok(()),
-            true => Err(Incomplete.into()),
-            false => Err(Reported.into()),
+        if !failures.is_empty() {
+            Err(Reported.into())
+        } else if is_complete {
+            Ok(())
+        } else {
+            Err(Incomplete.into())
         }
     }
 }

@@ -37,41 +37,39 @@ pub async fn print(context: &Context, client: &Client, dir: &[u8], filter: &Filt
         };
         let (path, kind) = (&entry.path[top_len - 1..], entry.attr.kind);
         let is_directory = kind == FileKind::Directory;
-        match filter.excludes(&path[1..], is_directory) {
-            true if context.json => {
+        if filter.excludes(&path[1..], is_directory) {
+            if context.json {
                 let fields = json!({ "kind": kind_word(kind) });
                 excluded.push(json_object(&[("path", path)], fields));
-            }
-            true => {
+            } else {
                 let slash = if is_directory { "/" } else { "" };
                 context.print(&format!("exclude  {}{slash}\n", escaped(path)))?;
             }
-            false if is_directory => {
-                directories += 1;
-                walk.enter(WalkDir::new(client, entry));
-            }
-            false => {
-                files += 1;
-                if kind == FileKind::File {
-                    bytes = bytes.saturating_add(entry.attr.size);
-                }
+        } else if is_directory {
+            directories += 1;
+            walk.enter(WalkDir::new(client, entry));
+        } else {
+            files += 1;
+            if kind == FileKind::File {
+                bytes = bytes.saturating_add(entry.attr.size);
             }
         }
     }
-    match context.json {
-        true => context.print_json(&json!({
+    if context.json {
+        context.print_json(&json!({
             "dry_run": true,
             "files": files,
             "directories": directories,
             "bytes": bytes,
             "excluded": excluded,
-        }))?,
-        false => context.print(&format!(
+        }))?
+    } else {
+        context.print(&format!(
             "dry run: the backup would have {}, {}, {}\n",
             counted(files, "file", "files"),
             counted(directories, "directory", "directories"),
             human(bytes)
-        ))?,
+        ))?
     }
     failures.end().map_err(|_| Incomplete.into())
 }

@@ -41,14 +41,12 @@ impl Verify {
         let verified = target.whole()?.open(context, &self.password, look).await;
         shown.clear();
         let verified = verified?;
-        match context.json {
-            true => context.print_json(&json(&verified))?,
-            false => context.print(&text(&verified))?,
+        if context.json {
+            context.print_json(&json(&verified))?
+        } else {
+            context.print(&text(&verified))?
         }
-        match verified.is_clean() {
-            true => Ok(()),
-            false => Err(Reported.into()),
-        }
+        if verified.is_clean() { Ok(()) } else { Err(Reported.into()) }
     }
 }
 
@@ -70,10 +68,7 @@ fn text(verified: &VerifyReport) -> String {
         }
     }
     let (backups, packs) = (verified.backups as u64, verified.packs as u64);
-    let end = match verified.is_clean() {
-        true => "no damage found",
-        false => "no other damage found",
-    };
+    let end = if verified.is_clean() { "no damage found" } else { "no other damage found" };
     text.push_str(&format!(
         "{} in {} ({}): {end}\n",
         counted(backups, "backup", "backups"),

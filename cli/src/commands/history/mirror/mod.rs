@@ -93,9 +93,10 @@ impl Mirror {
                         async |client| Ok(mirror::forget(client, dir.trimmed(), id).await?),
                     )
                     .await?;
-                match context.json {
-                    true => context.print_json(&json_object(&[("path", dir.trimmed())], json!({}))),
-                    false => Ok(()),
+                if context.json {
+                    context.print_json(&json_object(&[("path", dir.trimmed())], json!({})))
+                } else {
+                    Ok(())
                 }
             }
         }

@@ -169,9 +169,10 @@ impl Run {
         .await?;
         display.clear();
         let totals = display.json(0, 0);
-        let line = match context.json {
-            true => serde_json::json!({ "snapshot": snapshot, "files": totals["files"], "bytes": totals["bytes"], "seconds": totals["seconds"] }).to_string(),
-            false => format!("{snapshot}: {}", display.summary("copied")),
+        let line = if context.json {
+            serde_json::json!({ "snapshot": snapshot, "files": totals["files"], "bytes": totals["bytes"], "seconds": totals["seconds"] }).to_string()
+        } else {
+            format!("{snapshot}: {}", display.summary("copied"))
         };
         context.print(&(line + "\n"))
     }

@@ -42,15 +42,13 @@ impl Verify {
             Ok(found.and_then(|found| closed.map(|()| found))?)
         });
         let found = Box::pin(found).await?;
-        let printed = match context.json {
-            true => context.print_json(&to_json(dir, &found, self.deep)),
-            false => context.print(&to_text(dir, &found)),
+        let printed = if context.json {
+            context.print_json(&to_json(dir, &found, self.deep))
+        } else {
+            context.print(&to_text(dir, &found))
         };
         // A closed pipe must not turn a difference into a success.
-        match found.findings.is_empty() {
-            true => printed,
-            false => Err(Reported.into()),
-        }
+        if found.findings.is_empty() { printed } else { Err(Reported.into()) }
     }
 }
 
@@ -72,9 +70,10 @@ fn describe(mismatch: Mismatch) -> (&'static str, &'static str) {
 }
 
 fn path(dir: &[u8], finding: &Finding) -> Vec<u8> {
-    match finding.path.is_empty() {
-        true => dir.to_vec(),
-        false => byte_path::join(dir, &finding.path),
+    if finding.path.is_empty() {
+        dir.to_vec()
+    } else {
+        byte_path::join(dir, &finding.path)
     }
 }
 

@@ -64,12 +64,13 @@ impl Set {
             Ok(client.set_schedule(&schedule, plan).await?)
         };
         let changed = context.with_client(work).await?;
-        match context.json {
-            true => context.print_json(&super::value(
+        if context.json {
+            context.print_json(&super::value(
                 RemotePath::parse(&self.which.dir)?.bytes(),
                 &changed,
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 

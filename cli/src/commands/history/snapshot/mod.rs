@@ -131,10 +131,8 @@ impl Snapshot {
                 word,
                 release,
             } => {
-                let hold = match release {
-                    true => SnapshotChange::LetGo(word),
-                    false => SnapshotChange::Hold(word),
-                };
+                let hold =
+                    if release { SnapshotChange::LetGo(word) } else { SnapshotChange::Hold(word) };
                 change_one(context, &dir, &name, hold).await
             }
             Action::Lock {
@@ -190,13 +188,12 @@ async fn create(context: &Context, dir: &OsString, name: Option<OsString>) -> Re
         }
     };
     let taken = context.with_client(take).await?;
-    match context.json {
-        true => context.print_json(&value(&taken)),
-        false => {
-            let mut out = std::io::stdout().lock();
-            out.write_all(&context.name(&taken.name))?;
-            Ok(out.write_all(b"\n")?)
-        }
+    if context.json {
+        context.print_json(&value(&taken))
+    } else {
+        let mut out = std::io::stdout().lock();
+        out.write_all(&context.name(&taken.name))?;
+        Ok(out.write_all(b"\n")?)
     }
 }
 

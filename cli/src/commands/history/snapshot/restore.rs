@@ -252,12 +252,11 @@ fn inside(dir: &RemotePath, typed: &OsString) -> Result<RemotePath> {
         );
         return Err(UsageError::new(text).into());
     }
-    match is_inside && path.trimmed() != dir.trimmed() {
-        true => Ok(path),
-        false => {
-            let text = format!("{}: is not in {}", escaped(bytes), dir.shown());
-            Err(UsageError::new(text).into())
-        }
+    if is_inside && path.trimmed() != dir.trimmed() {
+        Ok(path)
+    } else {
+        let text = format!("{}: is not in {}", escaped(bytes), dir.shown());
+        Err(UsageError::new(text).into())
     }
 }
 

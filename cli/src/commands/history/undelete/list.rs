@@ -37,9 +37,10 @@ pub async fn list(
                             .iter()
                             .try_for_each(|one| json.add(&value(dir, one)));
                     }
-                    match removed.is_empty() {
-                        true => Ok(()),
-                        false => context.print(&format!("{}\n{}", escaped(dir), text(&removed))),
+                    if removed.is_empty() {
+                        Ok(())
+                    } else {
+                        context.print(&format!("{}\n{}", escaped(dir), text(&removed)))
                     }
                 };
                 show(path.bytes(), client.removed(path.bytes()).await?).await?;
@@ -52,10 +53,7 @@ pub async fn list(
                     walk(context, client, path.bytes(), top, &below).await?;
                 }
                 if !found.get() && !context.json {
-                    let hint = match recursive {
-                        true => "",
-                        false => "; use -R to include subdirectories",
-                    };
+                    let hint = if recursive { "" } else { "; use -R to include subdirectories" };
                     note!("{}: no deleted files to restore{hint}", path.shown());
                 }
                 Ok(())

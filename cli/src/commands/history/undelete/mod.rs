@@ -148,11 +148,12 @@ impl Undelete {
 
     async fn restore_each(&self, context: &Context) -> Result<()> {
         let paths = RemotePath::parse_all(&self.paths)?;
-        let check_count = |paths: &[RemotePath]| match paths.len() > 1
-            && (self.to.is_some() || self.number.is_some())
-        {
-            true => Err(UsageError::new("--to and --number accept only one path")),
-            false => Ok(()),
+        let check_count = |paths: &[RemotePath]| {
+            if paths.len() > 1 && (self.to.is_some() || self.number.is_some()) {
+                Err(UsageError::new("--to and --number accept only one path"))
+            } else {
+                Ok(())
+            }
         };
         check_count(&paths)?;
         let to = self.to.as_ref().map(RemotePath::parse).transpose()?;
@@ -246,9 +247,12 @@ async fn expand_deleted(
             let names = names_in(client, &dir, existing).await.unwrap_or_default();
             let pattern = Pattern::new(name);
             let is_literal = names.contains(name);
-            let matches = |one: &&Vec<u8>| match is_literal {
-                true => *one == name,
-                false => pattern.matches(one) && (name[0] == b'.' || one[0] != b'.'),
+            let matches = |one: &&Vec<u8>| {
+                if is_literal {
+                    *one == name
+                } else {
+                    pattern.matches(one) && (name[0] == b'.' || one[0] != b'.')
+                }
             };
             all.extend(names.iter().filter(matches).map(|one| dir.join(one)));
         }

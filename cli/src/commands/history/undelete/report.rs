@@ -98,10 +98,7 @@ impl Report<'_> {
         let Verbosity { dry_run, verbose } = self.verbosity;
         if (dry_run || verbose) && !self.context.json && self.printed.is_ok() {
             let verb = if dry_run { would } else { did };
-            let more = match entry.is_whole_tree() {
-                true => " and its contents",
-                false => "",
-            };
+            let more = if entry.is_whole_tree() { " and its contents" } else { "" };
             let line = format!("{verb} {}{more}\n", escaped(&entry.path));
             self.printed = self.context.print(&line);
         }
@@ -116,10 +113,7 @@ impl Report<'_> {
 
     /// The summary of a restore.
     pub fn restored(&self) -> String {
-        let verb = match self.verbosity.dry_run {
-            true => "would restore",
-            false => "restored",
-        };
+        let verb = if self.verbosity.dry_run { "would restore" } else { "restored" };
         let mut text = format!("{verb} {}", counted(self.done, "entry", "entries"));
         for (count, one, many) in [
             (self.conflicts, "conflict", "conflicts"),

@@ -265,13 +265,14 @@ fn read_servers(dir: &Path) -> Result<Vec<Server>> {
 fn pending_by_host(servers: &[Server]) -> BTreeMap<&str, Vec<&Server>> {
     let mut hosts: BTreeMap<&str, Vec<&Server>> = BTreeMap::new();
     for server in servers {
-        match server.dir.join(DEPLOYED).exists() {
-            true => note!(
+        if server.dir.join(DEPLOYED).exists() {
+            note!(
                 "{}: {} is already deployed",
                 server.host,
                 server.files.title()
-            ),
-            false => hosts.entry(server.host.as_str()).or_default().push(server),
+            )
+        } else {
+            hosts.entry(server.host.as_str()).or_default().push(server)
         }
     }
     hosts

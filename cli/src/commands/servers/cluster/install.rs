@@ -81,9 +81,10 @@ impl Install {
                 "config": config,
             }));
         }
-        match context.json {
-            true => context.print_json(&json!({ "servers": objects })),
-            false => context.print(&text),
+        if context.json {
+            context.print_json(&json!({ "servers": objects }))
+        } else {
+            context.print(&text)
         }
     }
 
@@ -128,9 +129,10 @@ impl<'a> Plan<'a> {
             owner,
             is_new,
         };
-        match is_new {
-            true => plan.check_unused()?,
-            false => plan.check_same_server()?,
+        if is_new {
+            plan.check_unused()?
+        } else {
+            plan.check_same_server()?
         }
         Ok(plan)
     }

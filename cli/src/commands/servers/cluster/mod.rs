@@ -320,9 +320,10 @@ impl Init {
             out_after_seconds: None,
         };
         let dashboard = SocketAddr::new(address.listen().ip(), DASHBOARD_PORT);
-        let settings = match self.dashboard {
-            true => format!("dashboard_listen = \"{dashboard}\"\n"),
-            false => String::new(),
+        let settings = if self.dashboard {
+            format!("dashboard_listen = \"{dashboard}\"\n")
+        } else {
+            String::new()
         };
         files.write_with(&self.dir.join(format!("metaserver-{server}")), &settings)
     }

@@ -129,9 +129,10 @@ fn tcp_address(text: &str) -> Result<SocketAddr, String> {
         return Ok((ip, PORT).into());
     }
     let has_port = text.contains(':') || text.bytes().all(|byte| byte.is_ascii_digit());
-    let parsed = match has_port {
-        true => parse_listen(text),
-        false => parse_listen(&format!("{text}:{PORT}")),
+    let parsed = if has_port {
+        parse_listen(text)
+    } else {
+        parse_listen(&format!("{text}:{PORT}"))
     };
     parsed.map_err(|_| "expected unix:PATH, or an address such as 127.0.0.1:10809".to_owned())
 }

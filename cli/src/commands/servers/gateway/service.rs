@@ -70,9 +70,10 @@ pub fn run(
             started = Box::pin(starting) => started?,
             () = &mut stopped => return Err(Interrupted.into()),
         };
-        readiness::announce(&match context.json {
-            true => format!("{}\n", running.json),
-            false => format!("ready: {}\n", running.url),
+        readiness::announce(&if context.json {
+            format!("{}\n", running.json)
+        } else {
+            format!("ready: {}\n", running.url)
         });
         stopped.await;
         let shut_down = running.shutdown.await;

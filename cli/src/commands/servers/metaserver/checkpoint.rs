@@ -123,9 +123,10 @@ impl Checkpoint {
     /// # Errors
     /// A request fails, or the checkpoint cannot be written.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let encryption = match self.no_encryption || self.unschedule {
-            true => Encryption::Off,
-            false => self.password.encryption()?,
+        let encryption = if self.no_encryption || self.unschedule {
+            Encryption::Off
+        } else {
+            self.password.encryption()?
         };
         match (self.target, self.every) {
             (Some(dir), None) => {
@@ -142,11 +143,10 @@ impl Checkpoint {
             (None, _) => {
                 let ask = async |client: &Client| Ok(client.set_checkpoint_schedule(None).await?);
                 context.with_client(ask).await?;
-                match context.json {
-                    true => context.print_json(&json!({ "schedule": null })),
-                    false => {
-                        context.print("no checkpoints are scheduled; existing ones are kept\n")
-                    }
+                if context.json {
+                    context.print_json(&json!({ "schedule": null }))
+                } else {
+                    context.print("no checkpoints are scheduled; existing ones are kept\n")
                 }
             }
         }
@@ -173,9 +173,10 @@ struct Release(Option<Nanos>);
 
 impl Release {
     async fn prepare(client: &Client, is_wanted: bool) -> Result<Release> {
-        Ok(Release(match is_wanted {
-            true => Some(protection::request(client, ProtectionOp::Status).await?.now),
-            false => None,
+        Ok(Release(if is_wanted {
+            Some(protection::request(client, ProtectionOp::Status).await?.now)
+        } else {
+            None
         }))
     }
 
@@ -194,11 +195,10 @@ async fn cluster_key(client: &Client) -> Result<Option<PublicKey>> {
 }
 
 fn secrecy_note(is_encrypted: bool) -> &'static str {
-    match is_encrypted {
-        true => "it is encrypted, and cannot be restored without the password\n",
-        false => {
-            "it contains the private key of the cluster's CA: keep it secret, or use --password-file\n"
-        }
+    if is_encrypted {
+        "it is encrypted, and cannot be restored without the password\n"
+    } else {
+        "it contains the private key of the cluster's CA: keep it secret, or use --password-file\n"
     }
 }
 

@@ -133,10 +133,7 @@ impl RestoreStatus {
                 tokio::time::sleep(CHECK_EVERY).await;
                 restore = progress(client).await?;
             }
-            let losses = match restore.searching {
-                true => None,
-                false => Some(Losses::find(client).await?),
-            };
+            let losses = if restore.searching { None } else { Some(Losses::find(client).await?) };
             Ok((restore, losses))
         };
         let (restore, losses) = Box::pin(context.with_client(ask)).await?;
@@ -172,9 +169,10 @@ fn text(restore: &recovery::RestoreStatus, losses: Option<&Losses>) -> String {
         Some(losses) => text.push_str(&losses.text()),
         None => text.push_str("lost files  not known until the search ends (--wait)\n"),
     }
-    text.push_str(match restore.held {
-        true => "nothing is deleted until you run 'quarry metaserver confirm-restore'\n",
-        false => "the restore is confirmed\n",
+    text.push_str(if restore.held {
+        "nothing is deleted until you run 'quarry metaserver confirm-restore'\n"
+    } else {
+        "the restore is confirmed\n"
     });
     text
 }
@@ -206,12 +204,13 @@ impl ConfirmRestore {
             progress(client).await
         };
         let restore = Box::pin(context.with_client(ask)).await?;
-        match context.json {
-            true => context.print_json(&restore_json(&restore)),
-            false => context.print(&format!(
+        if context.json {
+            context.print_json(&restore_json(&restore))
+        } else {
+            context.print(&format!(
                 "the restore is confirmed: data that was written after {} and before the restore will be deleted\n",
                 local(restore.state_at)
-            )),
+            ))
         }
     }
 }

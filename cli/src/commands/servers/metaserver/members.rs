@@ -175,9 +175,10 @@ impl Status {
         let ask = async |client: &Client| Ok(client.metaservers().await?);
         let metaservers = context.ask(ask).await;
         let metaservers = metaservers.map_err(|error| context.report_no_leader(error))?;
-        match context.json {
-            true => context.print_json(&metaservers.iter().map(json).collect()),
-            false => context.print(&text(&metaservers)),
+        if context.json {
+            context.print_json(&metaservers.iter().map(json).collect())
+        } else {
+            context.print(&text(&metaservers))
         }
     }
 }

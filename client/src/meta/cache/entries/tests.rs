@@ -360,10 +360,7 @@ fn a_new_entry_at_the_source_of_a_rename_is_not_moved() {
         world.answer(world.generation(), &found, &Watched::default());
         let watched = Watched {
             here: names(&["a"]),
-            since: match is_told {
-                true => Changes::default(),
-                false => names(&["a"]),
-            },
+            since: if is_told { Changes::default() } else { names(&["a"]) },
             ..Watched::default()
         };
         world.answer(sent_at, &moved, &watched);

@@ -88,9 +88,10 @@ pub fn read_record(
     let record = file.get(u64::from(at), RecordHead::LEN + len as usize)?;
     let head = check_record(record, name, len, crc, at)?;
     let data = &record[RecordHead::LEN..];
-    match Crc::of(data) == crc {
-        true => Ok((head, Bytes::copy_from_slice(data))),
-        false => Err(bad(name, "does not match its checksum".into())),
+    if Crc::of(data) == crc {
+        Ok((head, Bytes::copy_from_slice(data)))
+    } else {
+        Err(bad(name, "does not match its checksum".into()))
     }
 }
 
@@ -145,9 +146,10 @@ fn verify_blocks(
         for run in layout::runs(cuts, from, (len - from).min(BLOCK_LEN as u32)) {
             end += run.len;
             let run_end = run.file_at + u64::from(run.len);
-            let padding = match end == len || cuts.contains(&end) {
-                true => (layout::sector_end(run_end) - run_end) as usize,
-                false => 0,
+            let padding = if end == len || cuts.contains(&end) {
+                (layout::sector_end(run_end) - run_end) as usize
+            } else {
+                0
             };
             let bytes = file.get(run.file_at, run.len as usize + padding)?;
             let (data, padding) = bytes.split_at(run.len as usize);

@@ -142,12 +142,11 @@ impl Disk {
         let sealed = shared.index.get(name)?.map(Arc::new);
         let is_sealed = sealed.is_some();
         let Some(entry) = sealed.or(open) else {
-            return Ok(
-                match shared.chunk_path(name).exists() && shared.is_bad(name) {
-                    true => Verdict::Corrupt,
-                    false => Verdict::Missing,
-                },
-            );
+            return Ok(if shared.chunk_path(name).exists() && shared.is_bad(name) {
+                Verdict::Corrupt
+            } else {
+                Verdict::Missing
+            });
         };
         let path = shared.path_of(name, &entry);
         let file = fs::metadata(path).map_err(|error| unreadable(name, error))?;

@@ -120,9 +120,10 @@ impl Disk {
         if file.file_len() < state.read_until {
             return Err(bad(label(segment), "is truncated".into()));
         }
-        match live == state.live {
-            true => Ok(chunks),
-            false => Err(bad(label(segment), "has damaged records".into())),
+        if live == state.live {
+            Ok(chunks)
+        } else {
+            Err(bad(label(segment), "has damaged records".into()))
         }
     }
 

@@ -106,10 +106,11 @@ impl BulkWrites {
             let written = write(at..at + admitted);
             self.check_contention(began);
             let is_last = lock(&self.queue.rounds).written(now());
-            match is_last {
+            if is_last {
                 // Also after a failure, because the other writers wait for the next round.
-                true => self.close_round(|| written.and_then(|()| sync()))?,
-                false => written?,
+                self.close_round(|| written.and_then(|()| sync()))?
+            } else {
+                written?
             }
             at += admitted;
         }

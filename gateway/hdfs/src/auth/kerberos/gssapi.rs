@@ -241,8 +241,9 @@ impl Context {
 }
 
 fn check_encrypted(is_required: bool, encrypted: c_int) -> Result<()> {
-    match is_required && encrypted == 0 {
-        true => Err("a message is not encrypted, although privacy was negotiated".to_owned()),
-        false => Ok(()),
+    if is_required && encrypted == 0 {
+        Err("a message is not encrypted, although privacy was negotiated".to_owned())
+    } else {
+        Ok(())
     }
 }

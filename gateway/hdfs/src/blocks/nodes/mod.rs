@@ -52,9 +52,10 @@ impl Nodes {
     fn new(live: Arc<[Peer]>, own: Peer, client: IpAddr) -> Nodes {
         let client = client.to_canonical();
         let is_local = |peer: &Peer| peer.ip.parse::<IpAddr>().is_ok_and(|ip| ip == client);
-        let local = match client.is_loopback() || is_local(&own) {
-            true => Some(own.clone()),
-            false => live.iter().find(|peer| is_local(peer)).cloned(),
+        let local = if client.is_loopback() || is_local(&own) {
+            Some(own.clone())
+        } else {
+            live.iter().find(|peer| is_local(peer)).cloned()
         };
         Nodes {
             live,
@@ -232,9 +233,10 @@ impl Nodes {
 /// Unless it has flushed or continues a block, it waits until no more than half of the factor is left. A writer that
 /// continues a block would start by extending its pipeline to a higher factor.
 pub(crate) fn replication_for_writer(continues_block: bool) -> u16 {
-    match continues_block {
-        true => PIPELINE_LEN as u16,
-        false => 2 * (PIPELINE_LEN as u16 - 1),
+    if continues_block {
+        PIPELINE_LEN as u16
+    } else {
+        2 * (PIPELINE_LEN as u16 - 1)
     }
 }
 

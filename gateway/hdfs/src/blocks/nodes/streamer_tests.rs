@@ -35,9 +35,10 @@ impl Cluster {
     /// Any running gateway may get a call.
     fn namenode(&mut self) -> Nodes {
         let own = self.running().choose(&mut self.rng).unwrap().clone();
-        let (live, departed) = match self.is_killed {
-            true => (self.gateways.clone(), None),
-            false => (self.running(), self.stopped.clone()),
+        let (live, departed) = if self.is_killed {
+            (self.gateways.clone(), None)
+        } else {
+            (self.running(), self.stopped.clone())
         };
         Nodes {
             departed,

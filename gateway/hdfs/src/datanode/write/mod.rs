@@ -46,16 +46,17 @@ pub(super) async fn write_block(connection: &mut Connection, op: OpWriteBlock) -
     }
     let inode = token.block.inode;
     let is_new = op.stage == BlockConstructionStage::PipelineSetupCreate as i32;
-    let committed = match is_new && op.min_bytes_rcvd == 0 {
+    let committed = if is_new && op.min_bytes_rcvd == 0 {
         // The first commit checks the lease.
-        true => token.block.start,
-        false => match client.write_lease(inode).await? {
+        token.block.start
+    } else {
+        match client.write_lease(inode).await? {
             Some(lease) if lease.generation == generation => lease.length,
             _ => {
                 let text = format!("the write lease on inode {inode} has ended");
                 return Err(Failure::new(TransferStatus::Error, text));
             }
-        },
+        }
     };
     let response = BlockOpResponse {
         first_bad_link: Some(String::new()),
@@ -90,14 +91,12 @@ fn handover<'a>(gateway: &'a Gateway, op: &'a OpWriteBlock) -> Handover<'a> {
         }
     };
     Handover {
-        restart: match can_recover && has_recovered {
-            true => Box::pin(gateway.stop.stopped()),
-            false => Box::pin(pending()),
+        restart: if can_recover && has_recovered {
+            Box::pin(gateway.stop.stopped())
+        } else {
+            Box::pin(pending())
         },
-        no_standby: match can_recover {
-            true => Box::pin(no_standby),
-            false => Box::pin(pending()),
-        },
+        no_standby: if can_recover { Box::pin(no_standby) } else { Box::pin(pending()) },
     }
 }
 

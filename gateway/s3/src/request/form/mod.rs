@@ -110,9 +110,10 @@ pub(super) async fn upload(
     let stored = pipeline
         .execute(head, StreamingBlob::wrap(file).into())
         .await?;
-    Ok(match stored.status().is_success() {
-        true => success(&fields, stored.into_parts().0.headers, location),
-        false => stored,
+    Ok(if stored.status().is_success() {
+        success(&fields, stored.into_parts().0.headers, location)
+    } else {
+        stored
     })
 }
 

@@ -147,9 +147,10 @@ impl Group {
             ..options(&dir)
         });
         let apply = Arc::new(Counting::default());
-        let raft = Arc::new(match self.rejoins {
-            true => Raft::rejoin(options, Arc::clone(&kv), apply).await?,
-            false => Raft::start(options, Arc::clone(&kv), apply).await?,
+        let raft = Arc::new(if self.rejoins {
+            Raft::rejoin(options, Arc::clone(&kv), apply).await?
+        } else {
+            Raft::start(options, Arc::clone(&kv), apply).await?
         });
         let stop = Stop::new();
         stop.spawn_cancellable(

@@ -190,9 +190,10 @@ fn a_rebuild_starts_at_a_margin_of_one_and_returning_disks_take_their_own_positi
     coded.control();
     assert_ne!(coded.members(), before);
     for (before, now) in before.iter().zip(coded.members()) {
-        match failing.iter().all(|disk| before.contains(disk)) {
-            true => assert!(failing.iter().all(|disk| !now.contains(disk))),
-            false => assert_eq!(now, *before),
+        if failing.iter().all(|disk| before.contains(disk)) {
+            assert!(failing.iter().all(|disk| !now.contains(disk)))
+        } else {
+            assert_eq!(now, *before)
         }
     }
     for disk in failing {

@@ -230,9 +230,8 @@ impl Cluster {
         }
         self.planner.set_limits(&self.space, false);
         for _ in 0..100 {
-            let liveness = |disk| match self.down.contains(&disk) {
-                true => DiskLiveness::Down,
-                false => DiskLiveness::Up,
+            let liveness = |disk| {
+                if self.down.contains(&disk) { DiskLiveness::Down } else { DiskLiveness::Up }
             };
             let Some(Placement { epoch, pool, rows }) = self.planner.plan(&self.map, &liveness)
             else {

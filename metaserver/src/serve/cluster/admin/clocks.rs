@@ -70,14 +70,11 @@ fn wrong_clocks(servers: &[ServerInfo]) -> Vec<String> {
 /// A warning if the newest version, whose time is `last`, is far ahead of the cluster's time.
 fn versions_ahead(last: Nanos, now: Nanos, level: FeatureLevel) -> Option<String> {
     let lead = last.since(now);
-    let effect = match level >= FeatureLevel::V2 {
-        true => {
-            "new snapshots and deletions show that date until it has come, but files get the real \
+    let effect = if level >= FeatureLevel::V2 {
+        "new snapshots and deletions show that date until it has come, but files get the real \
              date and space is freed; keep all clocks set with NTP"
-        }
-        false => {
-            "new files are dated ahead too; set all clocks with NTP and run 'quarry upgrade finalize'"
-        }
+    } else {
+        "new files are dated ahead too; set all clocks with NTP and run 'quarry upgrade finalize'"
     };
     (lead > OFFSET_WARNED).then(|| {
         let lead = rounded(lead);

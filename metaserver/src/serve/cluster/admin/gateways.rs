@@ -76,9 +76,10 @@ impl Gateways {
             self.announced.insert(gateway.clone(), now);
         }
         // S3 gateways have no use for each other's addresses.
-        match gateway.protocol == S3_PROTOCOL {
-            true => GatewayReply::Gateways(vec![gateway]),
-            false => self.list(now),
+        if gateway.protocol == S3_PROTOCOL {
+            GatewayReply::Gateways(vec![gateway])
+        } else {
+            self.list(now)
         }
     }
 
@@ -130,12 +131,13 @@ impl Gateways {
 }
 
 fn check_labels(labels: &[&str]) -> Result<()> {
-    match labels.iter().all(|label| label.len() <= LABEL_LEN_MAX) {
-        true => Ok(()),
-        false => Err(Error::new(
+    if labels.iter().all(|label| label.len() <= LABEL_LEN_MAX) {
+        Ok(())
+    } else {
+        Err(Error::new(
             Code::Invalid,
             format!("a name is limited to {LABEL_LEN_MAX} bytes"),
-        )),
+        ))
     }
 }
 

@@ -126,13 +126,14 @@ impl ClusterService {
         let Some((shard, info)) = table.with_pending().find(|(_, info)| info.is_on(server)) else {
             return Ok(());
         };
-        let text = match table.get(shard).is_some() && info.members.contains(&server) {
-            true => format!(
+        let text = if table.get(shard).is_some() && info.members.contains(&server) {
+            format!(
                 "metaserver {server} is a member of shard {shard}: move that first with 'quarry shard move {shard} --on IDS'"
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "shard {shard} is waiting for metaserver {server}: run 'quarry shard cancel {shard}' first"
-            ),
+            )
         };
         Err(Error::new(Code::Busy, text))
     }

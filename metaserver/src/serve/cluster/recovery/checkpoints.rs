@@ -221,12 +221,15 @@ fn write(
     mut frames: mpsc::Receiver<Bytes>,
     cancel: &CancellationToken,
 ) -> Result<Summary> {
-    let check = || match cancel.is_cancelled() {
-        true => Err(Error::new(
-            Code::Stopping,
-            "this metaserver no longer leads",
-        )),
-        false => Ok(()),
+    let check = || {
+        if cancel.is_cancelled() {
+            Err(Error::new(
+                Code::Stopping,
+                "this metaserver no longer leads",
+            ))
+        } else {
+            Ok(())
+        }
     };
     let mut file = NewCheckpoint::begin_with_key(dir, first, true, key)?;
     while let Some(payload) = frames.blocking_recv() {

@@ -380,9 +380,10 @@ fn disks_in_rack(map: &ClusterMap, rack: &str) -> Result<Vec<DiskId>> {
         .collect();
     if !racks.contains(rack) {
         let labels: Vec<&str> = racks.into_iter().filter(|rack| !rack.is_empty()).collect();
-        let known = match labels.is_empty() {
-            true => "no dataserver has a rack label".to_owned(),
-            false => format!("the racks are {}", labels.join(", ")),
+        let known = if labels.is_empty() {
+            "no dataserver has a rack label".to_owned()
+        } else {
+            format!("the racks are {}", labels.join(", "))
         };
         let text = format!("there is no rack '{}': {known}", rack.escape_debug());
         return Err(Error::new(Code::NotFound, text));

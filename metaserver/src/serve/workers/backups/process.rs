@@ -55,9 +55,10 @@ pub(super) async fn run(service: &ShardService, program: &Path, job: Job) -> Res
         .stderr(Stdio::piped());
     let child = confinement::spawn(command.kill_on_drop(true)).map_err(failed)?;
     let output = child.wait_with_output().await.map_err(failed)?;
-    match output.status.success() {
-        true => serde_json::from_slice(&output.stdout).map_err(|error| failed(error.into())),
-        false => Err(complaint(&output)),
+    if output.status.success() {
+        serde_json::from_slice(&output.stdout).map_err(|error| failed(error.into()))
+    } else {
+        Err(complaint(&output))
     }
 }
 

@@ -124,9 +124,10 @@ impl ShardService {
             load(&*self.kv, Family::Snapshots, &keys::snapshot(key.0, at))?;
         let time = snapshot.map_or(at.time(), |snapshot| taken_at(at, &snapshot.name));
         let is_pending = pending(self, key, schedule)?.is_some();
-        let is_late = match is_far_ahead(time, now) {
-            true => is_pending,
-            false => expected(schedule, now).is_some_and(|due| time.seconds() < due.seconds()),
+        let is_late = if is_far_ahead(time, now) {
+            is_pending
+        } else {
+            expected(schedule, now).is_some_and(|due| time.seconds() < due.seconds())
         };
         let cause = match (schedule.failed.is_some(), schedule.paused) {
             (_, true) if is_late => Some(Cause::Paused),

@@ -44,9 +44,10 @@ pub(super) fn measure(
             chunks.push(keys::parse_doomed(key)?);
         }
         scanned += 1;
-        Ok(match scanned < RECORDS_MAX {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        Ok(if scanned < RECORDS_MAX {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         })
     })?;
     let (mut from, mut listed) = (None, chunks.len());

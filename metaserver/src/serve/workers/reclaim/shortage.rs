@@ -72,9 +72,10 @@ impl ShardService {
             self.note_reclaiming();
         }
         // If a shard's backlog is unknown, assume the longest delay until purged bytes are freed.
-        let within = match is_complete {
-            true => MEASURED_WITHIN,
-            false => self.settings.session_lease + GC_PASSES_WITHIN + self.settings.doom_grace,
+        let within = if is_complete {
+            MEASURED_WITHIN
+        } else {
+            self.settings.session_lease + GC_PASSES_WITHIN + self.settings.doom_grace
         };
         let uncovered = shortage.wanted.saturating_sub(backlog);
         if self.level()? >= FeatureLevel::V4 {
@@ -164,9 +165,10 @@ impl ShardService {
                     .clone()
                     .filter(|row| row.chain().all(|disk| !low.contains(&disk)));
                 // In a large cluster a few disks are always low, which is cheap to rule out.
-                let groups = match watermarks::are_enough(open.count(), pool.pg_count as usize) {
-                    true => Vec::new(),
-                    false => writable.map(|row| row.chain().collect()).collect(),
+                let groups = if watermarks::are_enough(open.count(), pool.pg_count as usize) {
+                    Vec::new()
+                } else {
+                    writable.map(|row| row.chain().collect()).collect()
                 };
                 PoolSpace::new(&disks, groups)
             });

@@ -128,10 +128,13 @@ impl<'a> PoolSpace<'a> {
         if to_critical == 0 {
             return None;
         }
-        let wanted = self.lacking(|total, free| match free < critical_free(total) {
-            // On a small disk the target is far away.
-            true => target(total).min(free + total / 10),
-            false => 0,
+        let wanted = self.lacking(|total, free| {
+            if free < critical_free(total) {
+                // On a small disk the target is far away.
+                target(total).min(free + total / 10)
+            } else {
+                0
+            }
         });
         let mut positions = self.positions.clone();
         let refusing = self.lacking_by_disk(|total, _| kept_from_clients(total));

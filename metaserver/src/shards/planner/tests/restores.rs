@@ -229,9 +229,10 @@ pub(super) fn empty(cluster: &Cluster) {
     for (path, seen) in tree.iter().skip(1).rev() {
         let slash = path.iter().rposition(|byte| *byte == b'/').unwrap();
         let (parent, name) = (tree[&path[..slash]].attr.inode, path[slash + 1..].to_vec());
-        let op = match cluster.record(seen.attr.inode).is_directory() {
-            true => Op::Rmdir { parent, name },
-            false => Op::Unlink { parent, name },
+        let op = if cluster.record(seen.attr.inode).is_directory() {
+            Op::Rmdir { parent, name }
+        } else {
+            Op::Unlink { parent, name }
         };
         cluster.op(&root(), op).unwrap();
     }

@@ -189,9 +189,10 @@ impl States {
                 from_name,
                 to: parent,
                 to_name: name,
-                mode: match random.random_ratio(1, 4) {
-                    true => RenameMode::Exchange,
-                    false => RenameMode::Replace,
+                mode: if random.random_ratio(1, 4) {
+                    RenameMode::Exchange
+                } else {
+                    RenameMode::Replace
                 },
             },
             (11, _) => Op::Unlink {
@@ -300,9 +301,8 @@ impl Host for Node {
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'_, ()> {
         let until = self.now() + duration;
-        Box::pin(poll_fn(move |_| match self.now() >= until {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
+        Box::pin(poll_fn(move |_| {
+            if self.now() >= until { Poll::Ready(()) } else { Poll::Pending }
         }))
     }
 

@@ -137,9 +137,10 @@ pub(super) fn import(
     masked: &SecretKey,
 ) -> OpResult<()> {
     let key = masked_key(&id);
-    match *limits == KeyLimits::default() {
-        true => add(txn, user, id)?,
-        false => add_limited(txn, user, id, limits)?,
+    if *limits == KeyLimits::default() {
+        add(txn, user, id)?
+    } else {
+        add_limited(txn, user, id, limits)?
     }
     txn.put(Family::System, key, masked);
     Ok(())

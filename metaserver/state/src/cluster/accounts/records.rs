@@ -166,9 +166,10 @@ pub fn is_gateway(state: &dyn KvRead, name: &str) -> Result<bool> {
 }
 
 pub(super) fn set_gateway(txn: &mut Txn<'_>, name: &str, is_gateway: bool) {
-    match is_gateway {
-        true => txn.put(Family::System, named(GATEWAY, name), &Present),
-        false => txn.delete(Family::System, named(GATEWAY, name)),
+    if is_gateway {
+        txn.put(Family::System, named(GATEWAY, name), &Present)
+    } else {
+        txn.delete(Family::System, named(GATEWAY, name))
     }
 }
 

@@ -51,9 +51,12 @@ pub(super) fn set_superuser(txn: &mut Txn<'_>, name: &str, dirs: Vec<InodeId>) -
         return Err(Error::new(Code::TooBig, text).into());
     }
     let uid = find(txn, name)?.uid;
-    update(txn, |roles| match dirs.is_empty() {
-        true => drop(roles.superusers.remove(&uid)),
-        false => drop(roles.superusers.insert(uid, dirs)),
+    update(txn, |roles| {
+        if dirs.is_empty() {
+            drop(roles.superusers.remove(&uid))
+        } else {
+            drop(roles.superusers.insert(uid, dirs))
+        }
     })
 }
 

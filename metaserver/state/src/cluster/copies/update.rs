@@ -219,9 +219,10 @@ impl Update {
     fn scan_map(&mut self, state: &dyn KvRead, since: Epoch) -> Result<()> {
         each(state, Family::Map, b"", |key, value| {
             let is_topology = keys::parse_map(key)? == MapKey::Topology;
-            let changed_at = match is_topology {
-                true => TopologyRecord::from_bytes(value)?.0.changed_at,
-                false => RowRecord::from_bytes(value)?.0.changed_at,
+            let changed_at = if is_topology {
+                TopologyRecord::from_bytes(value)?.0.changed_at
+            } else {
+                RowRecord::from_bytes(value)?.0.changed_at
             };
             if changed_at > since {
                 self.put(Family::Map, key, value);

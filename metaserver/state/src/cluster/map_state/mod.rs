@@ -315,10 +315,7 @@ pub fn place(
         Err(Error::new(Code::OldMap, text).into())
     };
     let topology = topology(txn)?;
-    let oldest = match txn.level() >= FeatureLevel::V4 {
-        true => topology.changed_at,
-        false => now,
-    };
+    let oldest = if txn.level() >= FeatureLevel::V4 { topology.changed_at } else { now };
     if !(oldest..=now).contains(&computed_at) {
         return outdated();
     }

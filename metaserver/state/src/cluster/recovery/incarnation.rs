@@ -85,9 +85,12 @@ pub fn abandoned_chunks(
     };
     let topology = map_state::topology(&mut Txn::new(state))?;
     let shards = shard_table::count(state)?;
-    let is_abandoned = |(pool, chunk): &(PoolId, ChunkId)| match chunk.shard().0 < shards {
-        true => *pool <= last_pool && !topology.pools.contains_key(pool),
-        false => chunk.sequence() < new_from,
+    let is_abandoned = |(pool, chunk): &(PoolId, ChunkId)| {
+        if chunk.shard().0 < shards {
+            *pool <= last_pool && !topology.pools.contains_key(pool)
+        } else {
+            chunk.sequence() < new_from
+        }
     };
     Ok(chunks.iter().copied().filter(is_abandoned).collect())
 }

@@ -181,9 +181,10 @@ pub(super) fn inline_jobs(
         if is_inline && !is_dead(&file.trims, offset, extent.modified_at) {
             inline.push((offset, extent));
         }
-        match inline.len() < SCANNED_MAX {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        if inline.len() < SCANNED_MAX {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         }
     })?;
     let runs = runs(&inline, &vec![true; inline.len()]);

@@ -452,13 +452,12 @@ impl Player {
         let records_max = 1 + self.below(8) as u32;
         let (purged, _) = self.world.purge(gone.clone(), records_max);
         for inode in gone {
-            match purged.contains(&inode) {
-                true => drop(self.files.remove(&inode)),
+            if purged.contains(&inode) {
+                drop(self.files.remove(&inode))
+            } else {
                 // The file is partly purged, so its contents are no longer read.
-                false => {
-                    self.files.remove(&inode);
-                    self.gone.push(inode);
-                }
+                self.files.remove(&inode);
+                self.gone.push(inode);
             }
         }
     }

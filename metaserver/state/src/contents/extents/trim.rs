@@ -148,12 +148,11 @@ impl Edit<'_, '_> {
     pub fn purge_all(&mut self, records: usize) -> OpResult<usize> {
         let (found, _) = self.scan(0, records)?;
         for (offset, extent) in &found {
-            match is_dead(&self.file.trims, *offset, extent.modified_at) {
-                true => self.delete_dead(*offset, extent)?,
-                false => {
-                    self.delete(*offset, extent);
-                    self.keep(*offset, extent, self.txn.version())?;
-                }
+            if is_dead(&self.file.trims, *offset, extent.modified_at) {
+                self.delete_dead(*offset, extent)?
+            } else {
+                self.delete(*offset, extent);
+                self.keep(*offset, extent, self.txn.version())?;
             }
         }
         Ok(found.len())

@@ -81,9 +81,10 @@ pub fn chunk_status(
             return Ok(ChunkStatus::Referenced);
         }
     }
-    Ok(match open.may_commit(pool, chunk)? {
-        true => ChunkStatus::Open,
-        false => ChunkStatus::Nobodys,
+    Ok(if open.may_commit(pool, chunk)? {
+        ChunkStatus::Open
+    } else {
+        ChunkStatus::Nobodys
     })
 }
 

@@ -319,9 +319,10 @@ fn a_blocked_request_runs_once_the_holder_returns_the_tree_or_its_session_ends()
         let lost = true;
         let end = Action::EndSession { session, lost };
         // In one entry, whose commands must see each other's delegations.
-        let actions = match is_lost {
-            false => vec![blocked.clone(), flush, back, blocked],
-            true => vec![blocked.clone(), end, flush, blocked],
+        let actions = if is_lost {
+            vec![blocked.clone(), end, flush, blocked]
+        } else {
+            vec![blocked.clone(), flush, back, blocked]
         };
         let mut answers = world.apply(actions);
         assert_eq!(answers[0], Ok(Reply::Recall(vec![dir])));

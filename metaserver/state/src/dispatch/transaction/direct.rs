@@ -108,9 +108,10 @@ impl Run<'_, '_> {
 
     fn ensure_directory(&mut self, path: &[u8], mode: NewMode, parents: bool) -> OpResult<OpReply> {
         let found = self.entry_unless_link(path);
-        let entry = match parents {
-            true => if_present(found)?.map_or_else(|| self.make_parents(path, mode), Ok)?,
-            false => found?,
+        let entry = if parents {
+            if_present(found)?.map_or_else(|| self.make_parents(path, mode), Ok)?
+        } else {
+            found?
         };
         match entry.attr {
             Some(old) if old.kind == FileKind::Directory => Ok(OpReply::Attr(old)),

@@ -47,10 +47,13 @@ impl Run<'_, '_> {
                 path,
                 mode,
                 parents,
-            } => match parents {
-                true => self.mkdir_all(path, *mode),
-                false => self.mkdir(path, *mode),
-            },
+            } => {
+                if parents {
+                    self.mkdir_all(path, *mode)
+                } else {
+                    self.mkdir(path, *mode)
+                }
+            }
             Step::Rename { from, to } => self.rename(from, to),
             Step::Remove { path, what, force } => self.remove(path, *what, *force),
             Step::Link {

@@ -57,9 +57,10 @@ impl Holders {
             return Ok(exactly(&table, txn.level(), all));
         }
         let has_parent = record.links == 1 && record.parent != inode;
-        let above = match has_parent {
-            true => Holders::of_directory(txn, record.parent)?,
-            false => Holders::default(),
+        let above = if has_parent {
+            Holders::of_directory(txn, record.parent)?
+        } else {
+            Holders::default()
         };
         Ok(below(&table, txn.level(), inode, record, above))
     }

@@ -63,10 +63,7 @@ impl<'a> AtSnapshot<'a> {
 
     fn charge(&self, count: usize) -> Result<()> {
         let scanned = self.scanned.fetch_add(count, Ordering::Relaxed) + count;
-        match scanned <= self.scanned_max {
-            true => Ok(()),
-            false => Err(TooMany.into()),
-        }
+        if scanned <= self.scanned_max { Ok(()) } else { Err(TooMany.into()) }
     }
 
     /// Whether a live record was written at or before the snapshot's version.

@@ -88,9 +88,10 @@ impl Cancellations {
     }
 
     fn check_count(&self, count: u64) -> Result<()> {
-        match count == self.count {
-            true => Ok(()),
-            false => Err(Error::new(Code::Busy, "a shard was cancelled meanwhile")),
+        if count == self.count {
+            Ok(())
+        } else {
+            Err(Error::new(Code::Busy, "a shard was cancelled meanwhile"))
         }
     }
 

@@ -117,9 +117,10 @@ pub fn load(state: &dyn KvRead, id: TxnId) -> Result<TxnRecord> {
         return Ok(record);
     }
     Ok(TxnRecord {
-        state: match horizon(state, id.coordinator)?.covers(id.number) {
-            true => State::Forgotten,
-            false => State::Unknown,
+        state: if horizon(state, id.coordinator)?.covers(id.number) {
+            State::Forgotten
+        } else {
+            State::Unknown
         },
         participation: None,
     })

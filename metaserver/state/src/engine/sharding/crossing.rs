@@ -14,10 +14,7 @@ use quarry_metaserver_store::{Family, KvRead};
 
 /// Stops the command, because it is about to involve another shard.
 pub fn cross(txn: &Txn<'_>) -> OpResult<()> {
-    match txn.is_planning() {
-        true => Ok(()),
-        false => Err(txn.needs_transaction()),
-    }
+    if txn.is_planning() { Ok(()) } else { Err(txn.needs_transaction()) }
 }
 
 /// Stops a command that uses an inode of another shard. An id that no shard can own is merely missing.
@@ -37,10 +34,7 @@ fn may_exist(txn: &Txn<'_>, shard: ShardId) -> OpResult<bool> {
 
 /// Stops a command that changes what other shards keep of this directory.
 pub fn check_unshadowed(txn: &Txn<'_>, record: &InodeRecord) -> OpResult<()> {
-    match record.shadowed_by().is_empty() {
-        true => Ok(()),
-        false => cross(txn),
-    }
+    if record.shadowed_by().is_empty() { Ok(()) } else { cross(txn) }
 }
 
 /// As [`check_unshadowed`], for a directory whose record has not been read.

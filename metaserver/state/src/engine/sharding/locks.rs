@@ -243,9 +243,10 @@ pub(crate) fn release(txn: &mut Txn<'_>, locks: &[Lock], locks_shard: bool) -> R
             Mode::Read => record.readers = one_less(record.readers)?,
             Mode::Write(_) => record.writer = None,
         }
-        match record == LockSetRecord::default() {
-            true => txn.delete(Family::System, resource.key()),
-            false => txn.put(Family::System, resource.key(), &record),
+        if record == LockSetRecord::default() {
+            txn.delete(Family::System, resource.key())
+        } else {
+            txn.put(Family::System, resource.key(), &record)
         }
     }
     let mut summary = SummaryRecord::of(txn.state())?;

@@ -448,9 +448,10 @@ impl<'a> Txn<'a> {
                 let result = visible(&then, inode, file, span, limit, &mut { ScanBudget::ANY });
                 let found = result.iter().flatten().flat_map(|(found, _)| found);
                 let staged: usize = found.map(|(_, extent)| weight(extent) - 1).sum();
-                match budget.take(then.looked().saturating_add(staged)) || is_least {
-                    true => result,
-                    false => Ok(Err(TooMany)),
+                if budget.take(then.looked().saturating_add(staged)) || is_least {
+                    result
+                } else {
+                    Ok(Err(TooMany))
                 }
             }
         };

@@ -66,9 +66,10 @@ pub fn parse_history(key: &[u8]) -> Result<(Family, &[u8], Version)> {
     let known = KEPT.iter().find(|(_, known)| known == tag);
     let (family, _) = *known.ok_or_else(wrong)?;
     let (rest, until) = rest.split_last_chunk::<8>().ok_or_else(wrong)?;
-    let key = match ends_in_a_name(family) {
-        true => rest.strip_suffix(&[0]).ok_or_else(wrong)?,
-        false => rest,
+    let key = if ends_in_a_name(family) {
+        rest.strip_suffix(&[0]).ok_or_else(wrong)?
+    } else {
+        rest
     };
     Ok((family, key, Version(u64::from_be_bytes(*until))))
 }

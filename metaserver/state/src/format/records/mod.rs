@@ -280,10 +280,7 @@ impl InodeRecord {
     /// The other shards that keep a shadow of this directory. They are stored in `device`, which a directory does not
     /// use otherwise, so that every operation has them at hand without a read.
     pub fn shadowed_by(&self) -> ShardSet {
-        match self.is_directory() {
-            true => ShardSet(self.device),
-            false => ShardSet::EMPTY,
-        }
+        if self.is_directory() { ShardSet(self.device) } else { ShardSet::EMPTY }
     }
 
     /// Sets the shards that shadow this directory.

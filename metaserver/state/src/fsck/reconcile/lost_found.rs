@@ -59,9 +59,10 @@ pub(super) fn open(txn: &mut Txn<'_>) -> OpResult<InodeId> {
 /// An inode's id, followed by its former name if that fits.
 fn name_for(inode: InodeId, former: &[u8], attempt: u64) -> Vec<u8> {
     let id = numbered(inode.to_string().as_bytes(), attempt);
-    match id.len() + former.len() < NAME_LEN_MAX {
-        true => [&id[..], b"-", former].concat(),
-        false => id,
+    if id.len() + former.len() < NAME_LEN_MAX {
+        [&id[..], b"-", former].concat()
+    } else {
+        id
     }
 }
 

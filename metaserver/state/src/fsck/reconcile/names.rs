@@ -63,9 +63,10 @@ impl Survey {
         })?;
         states.each(shard, Family::Inodes, &[], |key, record: InodeRecord| {
             let inode = keys::parse_inode(key)?;
-            match record.is_shadow() {
-                true => self.add_shadow(states, shard, inode),
-                false => self.add_inode(states, inode, &record),
+            if record.is_shadow() {
+                self.add_shadow(states, shard, inode)
+            } else {
+                self.add_inode(states, inode, &record)
             }
         })
     }
@@ -216,9 +217,10 @@ fn fate(states: &States<'_>, name: &Name) -> Result<(RepairKind, Option<Vec<u8>>
         }
     }
     let end = |inode: InodeId| states.ends.get(inode.shard().0 as usize);
-    Ok(match end(name.inode) > end(name.at.parent) {
-        true => (RepairKind::Deleted, None),
-        false => (RepairKind::Lost, None),
+    Ok(if end(name.inode) > end(name.at.parent) {
+        (RepairKind::Deleted, None)
+    } else {
+        (RepairKind::Lost, None)
     })
 }
 
@@ -261,10 +263,7 @@ impl Rescue<'_, '_> {
 
     /// Moves a remote directory if it is its own ancestor.
     fn break_cycle(&mut self, dir: InodeId) -> Result<()> {
-        match self.states.is_in_cycle(dir)? {
-            true => self.named_inode(dir),
-            false => Ok(()),
-        }
+        if self.states.is_in_cycle(dir)? { self.named_inode(dir) } else { Ok(()) }
     }
 
     /// Moves an inode that has a remote entry.

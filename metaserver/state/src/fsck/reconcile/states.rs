@@ -78,9 +78,10 @@ impl<'a> States<'a> {
 
     /// A record of any shard. A shard that shard 0 does not know has none.
     pub fn get<R: Record>(&self, shard: ShardId, family: Family, key: &[u8]) -> Result<Option<R>> {
-        match self.started.contains_key(&shard) {
-            true => load(self.of(shard), family, key),
-            false => Ok(None),
+        if self.started.contains_key(&shard) {
+            load(self.of(shard), family, key)
+        } else {
+            Ok(None)
         }
     }
 

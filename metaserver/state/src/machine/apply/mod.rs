@@ -308,10 +308,7 @@ fn run_other(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<Applied
     let ignores_locks = matches!(action, Action::Recovery(_) | Action::Copies(_));
     let apply =
         |txn: &mut Txn<'_>| txn.unless_crossing(|txn| atomically(txn, |txn| act(txn, action)));
-    let outcome = match ignores_locks {
-        true => apply(txn)?,
-        false => footprint::unless_locked(txn, apply)?,
-    };
+    let outcome = if ignores_locks { apply(txn)? } else { footprint::unless_locked(txn, apply)? };
     let answer = match outcome {
         RunOutcome::Ran(answer) => answer,
         RunOutcome::Recall(roots) => Ok(Reply::Recall(roots)),

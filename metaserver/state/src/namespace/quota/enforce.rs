@@ -43,9 +43,10 @@ fn may_have_quotas(txn: &Txn<'_>) -> bool {
 
 /// As [`check`], within a command. A dry run across shards does not know their usage, and leaves the check to them.
 pub(crate) fn check_so_far(txn: &mut Txn<'_>) -> OpResult<()> {
-    match txn.shard_state.has_quotas == Some(true) && !txn.is_planning() {
-        true => check(txn),
-        false => Ok(()),
+    if txn.shard_state.has_quotas == Some(true) && !txn.is_planning() {
+        check(txn)
+    } else {
+        Ok(())
     }
 }
 
@@ -62,9 +63,10 @@ pub(crate) fn check(txn: &mut Txn<'_>) -> OpResult<()> {
 
 /// The reply to a command that was stopped because it needs other shards.
 pub(crate) fn deferral(txn: &mut Txn<'_>) -> Reply {
-    match txn.shortages.is_empty() {
-        true => Reply::NeedsTransaction,
-        false => Reply::NeedsQuota(std::mem::take(&mut txn.shortages)),
+    if txn.shortages.is_empty() {
+        Reply::NeedsTransaction
+    } else {
+        Reply::NeedsQuota(std::mem::take(&mut txn.shortages))
     }
 }
 

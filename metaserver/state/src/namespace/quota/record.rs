@@ -57,9 +57,10 @@ pub(crate) fn indexed_after(
         let id = key[PREFIX.len()..].try_into().map(u64::from_be_bytes);
         let id = id.map_err(|_| Error::malformed("invalid key of a quota"))?;
         found.push(InodeId(id));
-        Ok(match found.len() < limit {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        Ok(if found.len() < limit {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         })
     })?;
     Ok(found)

@@ -159,10 +159,7 @@ pub fn accept(
     receipts: &[Receipt],
     split: bool,
 ) -> OpResult<Vec<Piece>> {
-    let inline_max = match txn.level() >= FeatureLevel::V3 {
-        true => STAGED_LEN_MAX,
-        false => INLINE_LEN_MAX,
-    };
+    let inline_max = if txn.level() >= FeatureLevel::V3 { STAGED_LEN_MAX } else { INLINE_LEN_MAX };
     accept_up_to(txn, actor, base, extents, receipts, split, inline_max)
 }
 
@@ -212,13 +209,16 @@ pub(super) fn accept_up_to(
     }
     Ok(pieces
         .into_iter()
-        .flat_map(|(span, source, extends)| match extends {
-            true => windows(span, source),
-            false => vec![Piece {
-                span,
-                source,
-                extends,
-            }],
+        .flat_map(|(span, source, extends)| {
+            if extends {
+                windows(span, source)
+            } else {
+                vec![Piece {
+                    span,
+                    source,
+                    extends,
+                }]
+            }
         })
         .collect())
 }

@@ -55,9 +55,10 @@ pub(crate) fn page(state: &dyn KvRead, after: InodeId) -> Result<Vec<(InodeId, W
             InodeId(u64::from_be_bytes(*id)),
             LeaseRecord::from_bytes(value)?.0,
         ));
-        Ok(match found.len() < GATEWAY_READS_MAX {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        Ok(if found.len() < GATEWAY_READS_MAX {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         })
     })?;
     Ok(found)

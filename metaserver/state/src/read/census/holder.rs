@@ -57,9 +57,10 @@ impl<'a> Lookup<'a> {
             try_scan(state, Family::Names, &prefix, to.as_deref(), |key, _| {
                 holder = holder.min(self.directory(keys::parse_name(key)?.1)?);
                 names += 1;
-                Ok(match holder == Holder::Live || names == NAMES_MAX {
-                    true => ControlFlow::Break(()),
-                    false => ControlFlow::Continue(()),
+                Ok(if holder == Holder::Live || names == NAMES_MAX {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
                 })
             })?;
             self.reads += names;

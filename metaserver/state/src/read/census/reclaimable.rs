@@ -259,9 +259,10 @@ impl Query<'_> {
         let prefix = keys::inode(inode);
         let to = after_prefix(&prefix);
         try_scan(self.state, family, &prefix, to.as_deref(), |_, value| {
-            Ok(match visit(R::from_bytes(value)?) {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
+            Ok(if visit(R::from_bytes(value)?) {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
             })
         })
     }

@@ -114,9 +114,10 @@ impl Reader<'_> {
             }
         }
         let page = Box::new(page);
-        Ok(match remote.is_empty() {
-            true => ReadReply::Gateway(GatewayAnswer::Keys(page)),
-            false => ReadReply::Border(Box::new(Border::Keys { page, remote })),
+        Ok(if remote.is_empty() {
+            ReadReply::Gateway(GatewayAnswer::Keys(page))
+        } else {
+            ReadReply::Border(Box::new(Border::Keys { page, remote }))
         })
     }
 
@@ -174,9 +175,10 @@ impl Reader<'_> {
         let acl = acls::access(self.state, inode, record)?;
         let may_get = record.xattr_names_len > 0
             && check_may_get(self.caller, record, acl.as_ref(), xattr).is_ok();
-        let stored = match may_get {
-            true => load::<XattrRecord>(self.state, Family::Xattrs, &keys::xattr(inode, xattr))?,
-            false => None,
+        let stored = if may_get {
+            load::<XattrRecord>(self.state, Family::Xattrs, &keys::xattr(inode, xattr))?
+        } else {
+            None
         };
         let attr = self.attr(inode, record)?;
         let is_denied =
@@ -212,11 +214,12 @@ fn check_query(query: &KeyQuery) -> Result<()> {
 }
 
 fn check_xattr(name: &[u8]) -> Result<()> {
-    match name.starts_with(b"user.") && name.len() <= NAME_LEN_MAX {
-        true => Ok(()),
-        false => Err(invalid(
+    if name.starts_with(b"user.") && name.len() <= NAME_LEN_MAX {
+        Ok(())
+    } else {
+        Err(invalid(
             "the extended attribute must be a valid name that starts with 'user.'",
-        )),
+        ))
     }
 }
 

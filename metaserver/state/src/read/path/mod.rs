@@ -102,9 +102,10 @@ impl<'a> Walk<'a> {
             );
             return Err(Error::new(Code::NameTooLong, text));
         }
-        match self.rest.contains(&0) {
-            true => Err(self.refusal(Code::Invalid, "a path cannot contain a NUL byte")),
-            false => Ok(()),
+        if self.rest.contains(&0) {
+            Err(self.refusal(Code::Invalid, "a path cannot contain a NUL byte"))
+        } else {
+            Ok(())
         }
     }
 
@@ -231,10 +232,7 @@ impl Reader<'_> {
                 return Err(stale(inode));
             }
             if at.record.kind == FileKind::Symlink && last.follows(&walk.rest) {
-                let next = match is_absolute(&at.record.target) {
-                    true => InodeId::ROOT,
-                    false => dir.inode,
-                };
+                let next = if is_absolute(&at.record.target) { InodeId::ROOT } else { dir.inode };
                 walk.expand(at.record.target)?;
                 return Ok(walk.stop(next, None, last));
             }

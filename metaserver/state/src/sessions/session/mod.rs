@@ -220,10 +220,7 @@ fn gone(txn: &Txn<'_>, session: SessionId, number: RequestNumber) -> OpResult<Er
         Some(lost) => number <= lost.last,
         None => existed,
     };
-    Ok(match may_be_done {
-        true => unknown(session, number),
-        false => not_done(session, number),
-    })
+    Ok(if may_be_done { unknown(session, number) } else { not_done(session, number) })
 }
 
 /// The error for a request that may have been applied in a session that has ended. Its effect may have ended with the

@@ -28,10 +28,7 @@ pub fn hold(txn: &mut Txn<'_>, session: SessionId, inode: InodeId) -> OpResult<(
     };
     let is_first_level = txn.level() == FeatureLevel::V1;
     if held >= UNNAMED_MAX as u64 {
-        let code = match is_first_level {
-            true => Code::Overloaded,
-            false => Code::TooManyOpenFiles,
-        };
+        let code = if is_first_level { Code::Overloaded } else { Code::TooManyOpenFiles };
         let text = format!(
             "the session has reached the limit of {UNNAMED_MAX} unnamed files: publish some of them first"
         );

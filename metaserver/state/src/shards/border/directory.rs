@@ -68,10 +68,7 @@ fn change_shadow(txn: &mut Txn<'_>, dir: InodeId, change: &DirectoryChange) -> O
 
 /// A snapshot that is older than the shadow has no record in this shard.
 fn erase_if_taken(txn: &mut Txn<'_>, dir: InodeId, at: Version) -> OpResult<()> {
-    match has_snapshot(txn, dir, at)? {
-        true => snapshot::erase(txn, dir, at),
-        false => Ok(()),
-    }
+    if has_snapshot(txn, dir, at)? { snapshot::erase(txn, dir, at) } else { Ok(()) }
 }
 
 /// The owner checks its own removed names too: one of them may be a directory whose shadows count bytes in this one's.

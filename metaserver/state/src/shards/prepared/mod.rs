@@ -260,10 +260,7 @@ pub fn commit(txn: &mut Txn<'_>, id: TxnId, version: Version) -> Result<Bytes> {
     }
     let (own, now) = (txn.version(), txn.time());
     // The shard lock has kept every change out since the vote, so the snapshot may be older than this command.
-    let at = match record.locks_shard {
-        true => version,
-        false => version.max(own),
-    };
+    let at = if record.locks_shard { version } else { version.max(own) };
     // A retention lock that had expired at the vote stays expired.
     txn.jump_to(at, now.max(record.time));
     part.run_steps(txn).map_err(|error| match error {

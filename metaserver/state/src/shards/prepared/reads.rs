@@ -48,9 +48,10 @@ pub fn unless_changing<T>(
     state: &dyn KvRead,
     read: impl FnOnce(&dyn KvRead) -> Result<T>,
 ) -> Result<Option<T>> {
-    match locks::any(state)? {
-        true => Watcher::run(state, true, read),
-        false => read(state).map(Some),
+    if locks::any(state)? {
+        Watcher::run(state, true, read)
+    } else {
+        read(state).map(Some)
     }
 }
 
@@ -83,10 +84,7 @@ impl Watcher<'_> {
             has_met_change: AtomicBool::new(false),
         };
         let result = read(&watcher);
-        match watcher.has_met_change.into_inner() {
-            true => Ok(None),
-            false => result.map(Some),
-        }
+        if watcher.has_met_change.into_inner() { Ok(None) } else { result.map(Some) }
     }
 
     /// Notes a read of one key, or of a range of the inode's keys.

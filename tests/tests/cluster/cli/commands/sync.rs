@@ -116,9 +116,10 @@ fn differences(sandbox: &Sandbox) -> Result<()> {
 
     for leg in legs {
         // Within the cluster, a new copy is cheaper than a comparison.
-        let (copied, updated) = match leg == legs[1] {
-            true => (" replace touched,", ""),
-            false => ("", ", update touched"),
+        let (copied, updated) = if leg == legs[1] {
+            (" replace touched,", "")
+        } else {
+            ("", ", update touched")
         };
         let expected = format!(
             "create becomes-dir/x, create becomes-file, create locked/new, delete becomes-file/, delete becomes-file/inner/, \

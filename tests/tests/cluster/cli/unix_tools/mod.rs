@@ -133,9 +133,10 @@ fn compare(it: &Sandbox, table: &str) -> Result<()> {
 
 fn output_differences(row: &Row<'_>, ours: &Output, theirs: &Output) -> Vec<String> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let expected = match theirs.status.success() {
-        true => Some(0),
-        false => row.failure_code.or(theirs.status.code()),
+    let expected = if theirs.status.success() {
+        Some(0)
+    } else {
+        row.failure_code.or(theirs.status.code())
     };
     let mut found = Vec::new();
     if ours.status.code() != expected {

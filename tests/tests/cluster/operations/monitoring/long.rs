@@ -124,9 +124,10 @@ fn every_query_of_the_grafana_dashboard_finds_data() -> Result<()> {
         let query = query.replace("$job", "quarry");
         let query = query.replace("$__rate_interval", "1m");
         // A healthy dataserver has no errors.
-        match query.contains("quarry_dataserver_request_errors_total") {
-            true => prometheus.query(&query)?,
-            false => prometheus.wait_for(&query)?,
+        if query.contains("quarry_dataserver_request_errors_total") {
+            prometheus.query(&query)?
+        } else {
+            prometheus.wait_for(&query)?
         };
         checked += 1;
     }

@@ -33,10 +33,7 @@ impl Site {
         let quarry = self
             .dev
             .quarry(["user", "sync", "--group", "lake", "--json"]);
-        let getent = match self.enumerates {
-            true => "",
-            false => "mount --bind /bin/true /usr/bin/getent &&",
-        };
+        let getent = if self.enumerates { "" } else { "mount --bind /bin/true /usr/bin/getent &&" };
         let script = format!(
             r#"{getent} mount --bind passwd /etc/passwd && mount --bind group /etc/group && exec "$@""#
         );

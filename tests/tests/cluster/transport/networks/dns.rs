@@ -51,9 +51,10 @@ impl Dns {
     /// The reply to a query with one question (RFC 1035 §4.1).
     fn answer(&self, query: &[u8]) -> Vec<u8> {
         let is_affected = !String::from_utf8_lossy(query).contains(ADMIN_DOMAIN);
-        let (delay_ms, fails) = match is_affected {
-            true => (self.delay_ms.load(SeqCst), self.fails.load(SeqCst)),
-            false => (0, false),
+        let (delay_ms, fails) = if is_affected {
+            (self.delay_ms.load(SeqCst), self.fails.load(SeqCst))
+        } else {
+            (0, false)
         };
         self.affected
             .fetch_add(u64::from(fails || delay_ms > 0), SeqCst);

@@ -126,11 +126,11 @@ impl Issue {
         // A running process adopts only an identity that was issued after its own.
         let after = self.issued_after.max(old_issued.flatten());
         let identity = authority.issue_after(&name, valid, SystemTime::now(), after)?;
-        let text = match is_new_client {
-            true => self
-                .client_file(context, &identity, config.as_ref())?
-                .to_toml(),
-            false => identity.to_pem().to_owned(),
+        let text = if is_new_client {
+            self.client_file(context, &identity, config.as_ref())?
+                .to_toml()
+        } else {
+            identity.to_pem().to_owned()
         };
         match (&self.out, existing) {
             (None, _) => {}

@@ -34,9 +34,13 @@ impl ReplaceCa {
         );
         super::issue::create(&self.out, &new.to_pem())
             .with_context(|| format!("cannot write {out}"))?;
-        match context.json {
-            true => context.print_json(&json_object(&[("file", self.out.as_os_str().as_bytes())], json!({ "cluster": cluster }))),
-            false => context.print(&format!("wrote a new CA for cluster {cluster} to {out}; the old one is valid until all servers have the new one\n")),
+        if context.json {
+            context.print_json(&json_object(
+                &[("file", self.out.as_os_str().as_bytes())],
+                json!({ "cluster": cluster }),
+            ))
+        } else {
+            context.print(&format!("wrote a new CA for cluster {cluster} to {out}; the old one is valid until all servers have the new one\n"))
         }
     }
 }

@@ -58,9 +58,10 @@ pub async fn run(context: &Context) -> Result<()> {
     };
     let asking = context.with_client_of((path, file.clone()), Options::default(), ask);
     let asked = require_quorum(&file, Box::pin(asking)).await;
-    match context.json {
-        true => context.print_json(&report.json())?,
-        false => context.print(&report.text())?,
+    if context.json {
+        context.print_json(&report.json())?
+    } else {
+        context.print(&report.text())?
     }
     asked
 }

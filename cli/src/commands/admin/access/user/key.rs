@@ -89,14 +89,15 @@ impl Action {
             Action::List { user } => {
                 let list = async |client: &Client| Ok(client.limited_keys(user.as_deref()).await?);
                 let keys = context.with_client(list).await?;
-                match context.json {
-                    true => context.print_json(
+                if context.json {
+                    context.print_json(
                         &keys
                             .iter()
                             .map(|(key, limits)| json_of(key, limits))
                             .collect(),
-                    ),
-                    false => context.print(&table(&keys)),
+                    )
+                } else {
+                    context.print(&table(&keys))
                 }
             }
             Action::Remove { user, access_key } => {
@@ -116,11 +117,12 @@ impl Action {
 fn id(text: &str) -> Result<String, String> {
     let line = clean(text);
     let id = clean(line.rsplit('=').next().unwrap_or_default()).to_ascii_uppercase();
-    match id.len() == ACCESS_KEY_ID_LEN {
-        true => Ok(id),
-        false => Err(format!(
+    if id.len() == ACCESS_KEY_ID_LEN {
+        Ok(id)
+    } else {
+        Err(format!(
             "expected an access key of {ACCESS_KEY_ID_LEN} characters from 'quarry user key list'"
-        )),
+        ))
     }
 }
 
@@ -139,20 +141,22 @@ fn prefix(text: &str) -> Result<String, String> {
             "expected a directory without '*', '//', '.' or '..', such as photos/2026".into(),
         );
     }
-    match path.len() - bucket.len() <= OBJECT_KEY_LEN_MAX {
-        true => Ok(path.to_owned()),
-        false => Err(format!(
+    if path.len() - bucket.len() <= OBJECT_KEY_LEN_MAX {
+        Ok(path.to_owned())
+    } else {
+        Err(format!(
             "a path in a bucket is limited to {OBJECT_KEY_LEN_MAX} bytes"
-        )),
+        ))
     }
 }
 
 fn validity(text: &str) -> Result<Duration, String> {
     const CENTURY: Duration = Duration::from_secs(36_525 * 86_400);
     let valid = value::duration(text).map_err(|error| error.to_string())?;
-    match !valid.is_zero() && valid <= CENTURY {
-        true => Ok(valid),
-        false => Err("expected more than 0 and at most 100 years, such as 30d".into()),
+    if !valid.is_zero() && valid <= CENTURY {
+        Ok(valid)
+    } else {
+        Err("expected more than 0 and at most 100 years, such as 30d".into())
     }
 }
 
@@ -172,9 +176,12 @@ fn describe(limits: &KeyLimits) -> String {
     let parts = [
         limits.read_only.then(|| "read-only".to_owned()),
         prefix.map(|prefix| format!("only {}/", prefix.escape_debug())),
-        limits.expires.map(|at| match at <= Nanos::now() {
-            true => "expired".to_owned(),
-            false => format!("until {}", local(at)),
+        limits.expires.map(|at| {
+            if at <= Nanos::now() {
+                "expired".to_owned()
+            } else {
+                format!("until {}", local(at))
+            }
         }),
     ];
     Vec::from_iter(parts.into_iter().flatten()).join(", ")

@@ -142,9 +142,10 @@ pub fn name(text: &str) -> Result<String, &'static str> {
 /// # Errors
 /// Standard output cannot be written.
 pub fn report(context: &Context, json: &Value, text: &str) -> Result<()> {
-    match context.json {
-        true => context.print_json(json),
-        false => context.print(&format!("{text}\n")),
+    if context.json {
+        context.print_json(json)
+    } else {
+        context.print(&format!("{text}\n"))
     }
 }
 
@@ -176,17 +177,19 @@ impl User {
                     .users
                     .iter()
                     .map(|user| show::json(&accounts, user));
-                match context.json {
-                    true => context.print_json(&all.collect()),
-                    false => context.print(&show::table(&accounts)),
+                if context.json {
+                    context.print_json(&all.collect())
+                } else {
+                    context.print(&show::table(&accounts))
                 }
             }
             Action::Show { name } => {
                 let accounts = context.with_client(accounts).await?;
                 let user = show::find(&accounts, &name)?;
-                match context.json {
-                    true => context.print_json(&show::json(&accounts, user)),
-                    false => context.print(&show::details(&accounts, user, &[])),
+                if context.json {
+                    context.print_json(&show::json(&accounts, user))
+                } else {
+                    context.print(&show::details(&accounts, user, &[]))
                 }
             }
             Action::Sync(command) => {
@@ -221,10 +224,10 @@ impl User {
                     client.revoke_user(&name, force).await?;
                     Ok(client.file().identity()?.name().id() == name)
                 };
-                let remedy = match context.with_client(revoke).await? {
-                    true => "yours too: another admin or 'quarry cert issue' can issue a new one"
-                        .to_owned(),
-                    false => format!("'quarry user renew {name}' issues a new one"),
+                let remedy = if context.with_client(revoke).await? {
+                    "yours too: another admin or 'quarry cert issue' can issue a new one".to_owned()
+                } else {
+                    format!("'quarry user renew {name}' issues a new one")
                 };
                 let text = format!(
                     "revoked all client files of user {name}, and any access keys; {remedy}"
@@ -267,9 +270,10 @@ impl Add {
         let default_uid =
             || user_ids::default_uid(&accounts, name, crate::os::account::uid_of(name));
         let uid = self.uid.unwrap_or_else(default_uid);
-        let gids = match self.gids.is_empty() {
-            true => vec![user_ids::default_gid(&accounts, name, uid)?],
-            false => self.gids.clone(),
+        let gids = if self.gids.is_empty() {
+            vec![user_ids::default_gid(&accounts, name, uid)?]
+        } else {
+            self.gids.clone()
         };
         let user = Account {
             name: name.clone(),
@@ -312,11 +316,10 @@ impl ReservedFile {
             made.and_then(|()| file.open(path)).map_err(|error| {
                 let shown = path.display();
                 // `AlreadyExists` is also returned when a parent of the path is a file.
-                match std::fs::symlink_metadata(path).is_ok() {
-                    true => anyhow!("{shown} already exists: choose another file with --out"),
-                    false => {
-                        anyhow!("cannot write {shown} ({error}): choose another file with --out")
-                    }
+                if std::fs::symlink_metadata(path).is_ok() {
+                    anyhow!("{shown} already exists: choose another file with --out")
+                } else {
+                    anyhow!("cannot write {shown} ({error}): choose another file with --out")
                 }
             })?;
         }
@@ -346,10 +349,7 @@ impl ReservedFile {
         );
         let written = json!({ "name": user, "client_file": path.to_string_lossy() });
         self.path = None;
-        match context.json {
-            true => context.print_json(&written),
-            false => Ok(()),
-        }
+        if context.json { context.print_json(&written) } else { Ok(()) }
     }
 }
 

@@ -35,9 +35,10 @@ pub fn find<'a>(accounts: &'a Accounts, name: &str) -> Result<&'a User, Error> {
 }
 
 fn role(accounts: &Accounts, user: &User) -> Option<&'static str> {
-    match user.admin {
-        true => Some("admin"),
-        false => accounts.is_gateway(&user.name).then_some("gateway"),
+    if user.admin {
+        Some("admin")
+    } else {
+        accounts.is_gateway(&user.name).then_some("gateway")
     }
 }
 

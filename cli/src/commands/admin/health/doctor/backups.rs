@@ -130,10 +130,11 @@ impl Backups<'_> {
                 let message = format!("cannot read the repository: {}", error::text(&error));
                 let remedy =
                     "check the target's name, its mount or credentials, and its permissions";
-                match self.is_named {
-                    true => Finding::problem(Check::Backups, message, remedy),
+                if self.is_named {
+                    Finding::problem(Check::Backups, message, remedy)
+                } else {
                     // Only the metaservers need access to a schedule's target.
-                    false => Finding::skipped(Check::Backups, message, elsewhere),
+                    Finding::skipped(Check::Backups, message, elsewhere)
                 }
             }
         }

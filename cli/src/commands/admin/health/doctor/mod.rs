@@ -36,14 +36,12 @@ impl Doctor {
     pub async fn run(self, context: &Context) -> Result<()> {
         let findings = interruptible(Box::pin(self.examine(context))).await?;
         let report = Report::new(findings);
-        match context.json {
-            true => context.print_json(&report.json())?,
-            false => context.print(&report.text())?,
+        if context.json {
+            context.print_json(&report.json())?
+        } else {
+            context.print(&report.text())?
         }
-        match report.has_problems() {
-            true => Err(Reported.into()),
-            false => Ok(()),
-        }
+        if report.has_problems() { Err(Reported.into()) } else { Ok(()) }
     }
 
     async fn examine(&self, context: &Context) -> Result<Vec<Finding>> {

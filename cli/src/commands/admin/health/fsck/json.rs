@@ -147,10 +147,7 @@ fn file(found: &AffectedFile) -> Value {
 }
 
 fn with_path(path: &[u8], fields: Value) -> Value {
-    match path.is_empty() {
-        true => fields,
-        false => json_object(&[("path", path)], fields),
-    }
+    if path.is_empty() { fields } else { json_object(&[("path", path)], fields) }
 }
 
 /// The keys that follow the two arrays.

@@ -93,9 +93,10 @@ impl<'a> Output<'a> {
         } else if self.failure.is_none() {
             let written = self.progress.suspend(|| {
                 let out = &mut std::io::stdout().lock();
-                match self.context.json {
-                    true => self.document.add(out, event),
-                    false => out.write_all(&text::line(self.context, &client.map(), event)),
+                if self.context.json {
+                    self.document.add(out, event)
+                } else {
+                    out.write_all(&text::line(self.context, &client.map(), event))
                 }
             });
             self.failure = written.err();

@@ -45,9 +45,10 @@ fn replica(map: &ClusterMap, replica: &BadReplica) -> String {
 }
 
 fn name(context: &Context, inode: InodeId, path: &[u8]) -> Vec<u8> {
-    match path.is_empty() {
-        true => format!("inode {inode}").into_bytes(),
-        false => context.name(path).into_owned(),
+    if path.is_empty() {
+        format!("inode {inode}").into_bytes()
+    } else {
+        context.name(path).into_owned()
     }
 }
 
@@ -129,20 +130,20 @@ fn result(report: &FsckReport) -> String {
         parts.push(format!("{disks} not checked"));
     }
     let verdict = if report.is_clean() { "clean" } else { "not clean" };
-    match parts.is_empty() {
-        true => verdict.to_owned(),
-        false => format!("{verdict} ({})", parts.join(", ")),
+    if parts.is_empty() {
+        verdict.to_owned()
+    } else {
+        format!("{verdict} ({})", parts.join(", "))
     }
 }
 
 fn advice(options: &FsckOptions, report: &FsckReport) -> Vec<String> {
     let mut advice = Vec::new();
     if report.files.contains_key(&FileState::Lost) {
-        let remedy = match options.repair {
-            true => "bring back a disk that had it, or restore them from a backup",
-            false => {
-                "--repair rebuilds it if its replicas or fragments are damaged in different places"
-            }
+        let remedy = if options.repair {
+            "bring back a disk that had it, or restore them from a backup"
+        } else {
+            "--repair rebuilds it if its replicas or fragments are damaged in different places"
         };
         advice.push(format!(
             "lost files have data without an intact replica or enough intact fragments: {remedy}"

@@ -102,9 +102,10 @@ impl Disk {
                     ))
                 };
                 let (status, drains, classes, at_rest) = Box::pin(context.ask(ask)).await?;
-                match context.json {
-                    true => context.print_json(&json(&status, &drains, &classes, &at_rest)),
-                    false => context.print(&text(&status, &drains, &classes, &at_rest)),
+                if context.json {
+                    context.print_json(&json(&status, &drains, &classes, &at_rest))
+                } else {
+                    context.print(&text(&status, &drains, &classes, &at_rest))
                 }
             }
             Action::Drain { id, wait } => retire::drain(context, Device::Disk(id), wait).await,
@@ -176,10 +177,7 @@ fn text(
     let mut table = Table::new(&head, &[0, 2, 4, 5, 6, 7, 8]);
     for (server, disk) in disks(status) {
         let (bytes, share) = (used(disk), used_percent(disk));
-        let reported = |text| match has_reported(disk) {
-            true => text,
-            false => "-".to_owned(),
-        };
+        let reported = |text| if has_reported(disk) { text } else { "-".to_owned() };
         let mut row = vec![
             disk.disk.to_string(),
             state(server, disk),

@@ -62,9 +62,10 @@ impl Pg {
                 Ok(found)
             })
             .await?;
-        match context.json {
-            true => context.print_json(&found.iter().map(json).collect()),
-            false => context.print(&text(&found)),
+        if context.json {
+            context.print_json(&found.iter().map(json).collect())
+        } else {
+            context.print(&text(&found))
         }
     }
 }

@@ -54,9 +54,10 @@ impl Split {
             let value = json!({ "pool": id, "previous_pg_count": from, "pg_count": to });
             return context.print_json(&value);
         }
-        context.print(&match from == to {
-            true => format!("pool {id} has {to} placement groups already\n"),
-            false => format!("split the {from} placement groups of pool {id} into {to}\n"),
+        context.print(&if from == to {
+            format!("pool {id} has {to} placement groups already\n")
+        } else {
+            format!("split the {from} placement groups of pool {id} into {to}\n")
         })
     }
 

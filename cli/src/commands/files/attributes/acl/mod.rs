@@ -104,10 +104,8 @@ impl Acl {
                 paths,
             } => {
                 let paths = RemotePath::parse_all(&paths)?;
-                let change = |_: &Attr| match default {
-                    true => AclChange::ClearDefault,
-                    false => AclChange::Clear,
-                };
+                let change =
+                    |_: &Attr| if default { AclChange::ClearDefault } else { AclChange::Clear };
                 let clear =
                     async |client: &Client| recursion.change(context, client, &paths, change).await;
                 return Box::pin(context.with_client(clear)).await;
@@ -135,9 +133,10 @@ impl Recursion {
                 FileKind::Symlink => Ok(()),
                 _ => each(&client, path, attr).await,
             };
-            match self.recursive && attr.kind == FileKind::Directory {
-                true => walk(context, &client, path.bytes(), attr.inode, &below).await,
-                false => Ok(()),
+            if self.recursive && attr.kind == FileKind::Directory {
+                walk(context, &client, path.bytes(), attr.inode, &below).await
+            } else {
+                Ok(())
             }
         })
         .await
@@ -201,10 +200,11 @@ impl Get {
         let paths = RemotePath::parse_all(&self.paths)?;
         let objects = RefCell::new(Vec::new());
         let all = context.with_client(async |client| {
-            let owners = match self.numeric {
-                true => None,
-                false => Some(Owners::of(client).await?),
-            };
+            let owners = if self.numeric {
+None
+} else {
+Some(Owners::of(client).await?)
+};
             let each = async |client: &Client, path: &[u8], attr: &Attr| {
                 let acls = client.acls(attr).await;
                 let acls = acls.map_err(|error| error.context(escaped(path)))?;
@@ -227,12 +227,13 @@ impl Get {
 
     fn text(&self, path: &[u8], attr: &Attr, acls: &Acls, owners: Option<&Owners>) -> String {
         let (owner, group) = owner_and_group(owners, attr);
-        let header = match self.omit_header {
-            true => String::new(),
-            false => format!(
+        let header = if self.omit_header {
+            String::new()
+        } else {
+            format!(
                 "# file: {}\n# owner: {owner}\n# group: {group}\n",
                 escaped(path)
-            ),
+            )
         };
         let access = text::lines(&acls.access, "", owners);
         let default = acls

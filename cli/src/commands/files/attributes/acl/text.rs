@@ -41,9 +41,10 @@ pub fn parse(
         .filter(|word| !word.is_empty())
         .map(|word| parse_entry(word, all_default, needs_permissions, owners))
         .collect::<Result<Vec<_>>>()?;
-    match entries.is_empty() {
-        true => Err(UsageError::new("no ACL entries: expected, for example, user:anna:rw").into()),
-        false => Ok(entries),
+    if entries.is_empty() {
+        Err(UsageError::new("no ACL entries: expected, for example, user:anna:rw").into())
+    } else {
+        Ok(entries)
     }
 }
 

@@ -27,9 +27,10 @@ pub(super) async fn run(context: &Context) -> Result<()> {
         }
     }
     listed.sort_by_key(|(shard, one)| (one.coordinator, one.number, *shard));
-    match context.json {
-        true => context.print_json(&listed.iter().map(to_json).collect())?,
-        false => context.print(&text(&listed))?,
+    if context.json {
+        context.print_json(&listed.iter().map(to_json).collect())?
+    } else {
+        context.print(&text(&listed))?
     }
     failures.end()
 }
@@ -59,10 +60,7 @@ fn id(transaction: &InDoubt) -> String {
 }
 
 fn protocol(transaction: &InDoubt) -> &'static str {
-    match transaction.is_three_phase {
-        true => "three-phase",
-        false => "two-phase",
-    }
+    if transaction.is_three_phase { "three-phase" } else { "two-phase" }
 }
 
 fn to_json((shard, transaction): &(ShardId, InDoubt)) -> Value {

@@ -179,9 +179,10 @@ impl Txn {
         let progress = Arc::new(Progress::default());
         transaction.progress(progress.clone());
         let _display = ProgressDisplay::start(progress, has_uploads && !context.json, "txn");
-        let done = match self.dry_run {
-            true => transaction.dry_run().await,
-            false => Box::pin(transaction.commit()).await,
+        let done = if self.dry_run {
+            transaction.dry_run().await
+        } else {
+            Box::pin(transaction.commit()).await
         };
         done.map_err(|TransactionError { index, error, .. }| (index, error.into()))
     }

@@ -103,9 +103,10 @@ impl UnixFlags {
     }
 
     fn depth(&self) -> usize {
-        match self.summarize || !self.is_used() {
-            true => 0,
-            false => self.max_depth.unwrap_or(usize::MAX),
+        if self.summarize || !self.is_used() {
+            0
+        } else {
+            self.max_depth.unwrap_or(usize::MAX)
         }
     }
 
@@ -131,17 +132,16 @@ impl Du {
             .with_client(async |client| {
                 let paths = expand_at(client, &self.at, &paths).await?;
                 let mut operands = BTreeMap::new();
-                let done = for_each(context, &paths, async |path| match self.snapshots {
-                    true => snapshots(context, client, path, &mut list).await,
-                    false if self.by_owner => {
+                let done = for_each(context, &paths, async |path| {
+                    if self.snapshots {
+                        snapshots(context, client, path, &mut list).await
+                    } else if self.by_owner {
                         let client = self.at.client(client, path).await?;
                         Box::pin(by_owner::print(context, &client, path, &mut list)).await
-                    }
-                    false if self.stored => {
+                    } else if self.stored {
                         let client = self.at.client(client, path).await?;
                         Box::pin(stored::print(context, &client, path, &mut list)).await
-                    }
-                    false => {
+                    } else {
                         Box::pin(self.operand(context, client, path, &mut operands, &mut list))
                             .await
                     }
@@ -167,9 +167,10 @@ impl Du {
         list: &mut JsonList,
     ) -> Result<()> {
         let client = &self.at.client(client, path).await?;
-        let attr = match self.unix.dereference_args || !self.unix.is_used() {
-            true => client.stat(path.bytes()).await?,
-            false => client.lstat(path.bytes()).await?,
+        let attr = if self.unix.dereference_args || !self.unix.is_used() {
+            client.stat(path.bytes()).await?
+        } else {
+            client.lstat(path.bytes()).await?
         };
         let top = WalkEntry::top(path.bytes(), attr);
         let usage = usage_of(client, &top).await?;

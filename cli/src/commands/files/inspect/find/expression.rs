@@ -107,11 +107,12 @@ impl Query {
             .into());
         }
         settings.contents_first |= deletes;
-        let expression =
-            match deletes || settings.prints() || settings.actions.contains(&Action::Quit) {
-                true => expression,
-                false => Expression::All(vec![expression, Expression::Act(Action::Print(b'\n'))]),
-            };
+        let expression = if deletes || settings.prints() || settings.actions.contains(&Action::Quit)
+        {
+            expression
+        } else {
+            Expression::All(vec![expression, Expression::Act(Action::Print(b'\n'))])
+        };
         Ok(Query {
             paths,
             expression,
@@ -242,9 +243,12 @@ impl<'a> Parser<'a> {
         let text = typed
             .clone()
             .map(|typed| typed.to_string_lossy().into_owned());
-        let pattern = typed.clone().map(|typed| match word.starts_with("-i") {
-            true => Pattern::new(typed.as_bytes()).ignoring_case(),
-            false => Pattern::new(typed.as_bytes()),
+        let pattern = typed.clone().map(|typed| {
+            if word.starts_with("-i") {
+                Pattern::new(typed.as_bytes()).ignoring_case()
+            } else {
+                Pattern::new(typed.as_bytes())
+            }
         });
         let clock = |at: usize| Clock::of(word.as_bytes()[at]);
         let condition = match word {

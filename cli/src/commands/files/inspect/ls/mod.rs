@@ -90,9 +90,10 @@ impl Ls {
         json: &mut JsonList,
     ) -> Result<()> {
         let (flags, paths) = (&self.flags, &expand_at(client, &self.at, paths).await?);
-        let owners = match (flags.is_long() || context.json) && !flags.numeric {
-            true => Some(Owners::of(client).await?),
-            false => None,
+        let owners = if (flags.is_long() || context.json) && !flags.numeric {
+            Some(Owners::of(client).await?)
+        } else {
+            None
         };
         let style = &flags.style(context, owners.as_ref());
         let (mut files, mut directories) = (Vec::new(), Vec::new());
@@ -105,9 +106,10 @@ impl Ls {
             };
             let line = self.operand(context, &client, path).await?;
             clients.insert(line.path.clone(), client);
-            match line.kind == FileKind::Directory && !flags.directory {
-                true => directories.push(line),
-                false => files.push(line),
+            if line.kind == FileKind::Directory && !flags.directory {
+                directories.push(line)
+            } else {
+                files.push(line)
             }
             Ok(())
         })
@@ -172,9 +174,8 @@ impl Ls {
         if let Some(dir) = snapshots_of(path) {
             return Ok(folder(path, client.stat(dir).await?));
         }
-        let followed = match self.flags.follows_operands() {
-            false => None,
-            true => match client.stat(path).await {
+        let followed = if self.flags.follows_operands() {
+            match client.stat(path).await {
                 Err(error)
                     if matches!(error.code, Code::NotFound | Code::TooManySymlinks)
                         && !self.flags.dereference =>
@@ -182,7 +183,9 @@ impl Ls {
                     None
                 }
                 found => Some(found?),
-            },
+            }
+        } else {
+            None
         };
         let attr = match followed {
             Some(attr) => attr,
@@ -240,9 +243,10 @@ impl Ls {
                 continue;
             }
             let path = join(dir, &entry.name);
-            let about = match with_attrs {
-                true => self.about(context, client, &path, entry.attr).await,
-                false => Ok((None, None)),
+            let about = if with_attrs {
+                self.about(context, client, &path, entry.attr).await
+            } else {
+                Ok((None, None))
             };
             match about {
                 Ok((attr, target)) => lines.push(Line {
@@ -290,9 +294,10 @@ impl Ls {
             Some(attr) => attr,
             None => client.lstat(path).await?,
         };
-        let attr = match self.flags.dereference && attr.kind == FileKind::Symlink {
-            true => followed(client, path).await?.unwrap_or(attr),
-            false => attr,
+        let attr = if self.flags.dereference && attr.kind == FileKind::Symlink {
+            followed(client, path).await?.unwrap_or(attr)
+        } else {
+            attr
         };
         let target = self.target(context, client, path, &attr).await?;
         Ok((Some(attr), target))

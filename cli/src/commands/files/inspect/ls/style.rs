@@ -106,10 +106,7 @@ impl Style<'_> {
         let unless = |is_hidden: bool, text: String| if is_hidden { String::new() } else { text };
         let acl = if attr.has_acl { "+" } else { " " };
         let (user, group) = owner_and_group(self.owners, attr);
-        let size = match self.human {
-            true => human(attr.size),
-            false => attr.size.to_string(),
-        };
+        let size = if self.human { human(attr.size) } else { attr.size.to_string() };
         cells.extend([
             (
                 mode_text(attr.kind, attr.mode) + if has_acls { acl } else { "" },

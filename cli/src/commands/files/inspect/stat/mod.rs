@@ -71,9 +71,10 @@ impl Stat {
                 let paths = expand_at(client, &self.at, &paths).await?;
                 for_each(context, &paths, async |path| {
                     let client = self.at.client(client, path).await?;
-                    let attr = match self.dereference {
-                        true => client.stat(path.bytes()).await?,
-                        false => client.lstat(path.bytes()).await?,
+                    let attr = if self.dereference {
+                        client.stat(path.bytes()).await?
+                    } else {
+                        client.lstat(path.bytes()).await?
                     };
                     let target = match attr.kind {
                         FileKind::Symlink => Some(client.read_link(path.bytes()).await?),

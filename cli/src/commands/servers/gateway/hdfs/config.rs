@@ -55,9 +55,10 @@ impl Config {
             };
             Ok((live_addresses(client).await?, published))
         };
-        let (gateways, mut published) = match self.gateways.is_empty() {
-            true => context.with_client(live).await?,
-            false => (distinct(self.gateways), Vec::new()),
+        let (gateways, mut published) = if self.gateways.is_empty() {
+            context.with_client(live).await?
+        } else {
+            (distinct(self.gateways), Vec::new())
         };
         if gateways.is_empty() {
             bail!(

@@ -47,12 +47,13 @@ impl Security {
             .parse()
             .ok(),
         };
-        let protection = match self.protection.is_empty() {
-            true => shared(
+        let protection = if self.protection.is_empty() {
+            shared(
                 "--protection",
                 running().map(|settings| settings.protection.clone()),
-            )?,
-            false => Protection::list(&self.protection),
+            )?
+        } else {
+            Protection::list(&self.protection)
         };
         let mut properties = Vec::new();
         if let Some(principal) = principal {

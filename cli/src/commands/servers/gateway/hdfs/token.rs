@@ -77,20 +77,21 @@ impl Token {
                 self.name_service
             ));
         }
-        match context.json {
-            true => context.print_json(&json!({
+        if context.json {
+            context.print_json(&json!({
                 "user": token.user(),
                 "expires": rfc3339(token.expires_at()),
                 "file": path.to_string_lossy(),
                 "services": services,
-            })),
-            false => context.print(&format!(
+            }))
+        } else {
+            context.print(&format!(
                 "wrote a token for user {}, valid until {}\n\
                  to use it: export HADOOP_TOKEN_FILE_LOCATION={}\n",
                 token.user(),
                 local(token.expires_at()),
                 path.display()
-            )),
+            ))
         }
     }
 }

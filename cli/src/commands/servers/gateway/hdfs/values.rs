@@ -67,9 +67,10 @@ pub fn name_service(text: &str) -> Result<String, &'static str> {
     let is_valid = name.starts_with(|c: char| c.is_ascii_alphabetic())
         && !name.ends_with('-')
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
-    match is_valid {
-        true => Ok(name.to_owned()),
-        false => Err("expected a letter followed by letters, digits and hyphens, such as quarry-2"),
+    if is_valid {
+        Ok(name.to_owned())
+    } else {
+        Err("expected a letter followed by letters, digits and hyphens, such as quarry-2")
     }
 }
 

@@ -81,9 +81,10 @@ impl Restore {
             let scratch =
                 std::env::temp_dir().join(format!("quarry-restore-{:016x}", rand::random::<u64>()));
             let (source, archive) = block_in_place(|| origin.open(&keys, || Ok(scratch)))?;
-            return match context.json {
-                true => context.print_json(&source_json(&origin, &source, archive.as_ref())),
-                false => context.print(&source_text(&origin, &source, archive.as_ref())),
+            return if context.json {
+                context.print_json(&source_json(&origin, &source, archive.as_ref()))
+            } else {
+                context.print(&source_text(&origin, &source, archive.as_ref()))
             };
         };
         let mut target = Target::new(out)?;

@@ -37,12 +37,13 @@ impl Origin {
             .metadata()
             .with_context(|| format!("cannot read {}", path.display()))?;
         if !found.is_dir() {
-            return match path
+            return if path
                 .extension()
                 .is_some_and(|extension| extension == "toml")
             {
-                true => Origin::configured(path, authority),
-                false => Ok(Origin::Checkpoint(path.to_owned())),
+                Origin::configured(path, authority)
+            } else {
+                Ok(Origin::Checkpoint(path.to_owned()))
             };
         }
         let config = path.join(super::target::CONFIG);

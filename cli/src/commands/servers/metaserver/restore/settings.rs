@@ -49,10 +49,7 @@ pub fn in_file(config: &Path) -> Result<Table> {
 pub fn in_header(header: &Header, address: &Address) -> Result<Table> {
     let mut settings = Table::new();
     for (key, number) in header.configuration() {
-        let line = match key.contains('=') {
-            true => key.clone(),
-            false => format!("{key} = {number}"),
-        };
+        let line = if key.contains('=') { key.clone() } else { format!("{key} = {number}") };
         settings.extend(line.parse::<Table>()?);
     }
     let defaults = Table::try_from(MetaserverConfig::new(address.listen(), PathBuf::new()))?;

@@ -35,12 +35,13 @@ impl ClusterService {
                 peer.user()?;
                 self.consensus.read_barrier().await?;
                 self.require(Feature::Groups, "listing accounts in pages")?;
-                Ok(match known == Some(accounts::changes(&*self.kv)?) {
-                    true => AccountReply::Page {
+                Ok(if known == Some(accounts::changes(&*self.kv)?) {
+                    AccountReply::Page {
                         page: None,
                         more: false,
-                    },
-                    false => self.registry()?.page(from as usize),
+                    }
+                } else {
+                    self.registry()?.page(from as usize)
                 })
             }
             AccountOp::Change { request, change } => {

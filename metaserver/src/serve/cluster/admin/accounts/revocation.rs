@@ -66,10 +66,7 @@ impl ClusterService {
         let next = lookup::number(&*self.kv, SystemKey::NextMetaserver)?;
         let existed =
             (1..next).contains(&u64::from(id.0)) || map.topology.metaservers.contains_key(&id);
-        match existed || force {
-            true => Ok(()),
-            false => Err(unknown(Role::Metaserver, id)),
-        }
+        if existed || force { Ok(()) } else { Err(unknown(Role::Metaserver, id)) }
     }
 
     /// Puts a change that was applied into effect on the leaders of all shards. Does no harm when repeated.

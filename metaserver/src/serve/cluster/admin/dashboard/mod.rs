@@ -70,19 +70,18 @@ impl ClusterService {
     fn poll_changes(&self, after: Nanos, known: Option<u64>) -> Result<DashboardReply> {
         let view = self.kv.view();
         let changes = accounts::changes(&*view)?;
-        let accounts = match known == Some(changes) {
-            true => None,
-            false => {
-                let mut all = blocking(|| accounts::all(&*view))?;
-                let has_none = |name: &str| {
-                    matches!(
-                        certificates::known(&*view, Role::User, name),
-                        Ok(Known::Nothing)
-                    )
-                };
-                blocking(|| shorten(&mut all.users, |user| !has_none(&user.name)));
-                Some((changes, Box::new(all)))
-            }
+        let accounts = if known == Some(changes) {
+            None
+        } else {
+            let mut all = blocking(|| accounts::all(&*view))?;
+            let has_none = |name: &str| {
+                matches!(
+                    certificates::known(&*view, Role::User, name),
+                    Ok(Known::Nothing)
+                )
+            };
+            blocking(|| shorten(&mut all.users, |user| !has_none(&user.name)));
+            Some((changes, Box::new(all)))
         };
         let samples = self.load_history().after(after);
         Ok(DashboardReply::Poll { samples, accounts })

@@ -53,10 +53,7 @@ impl History {
 }
 
 fn rate(count: u64, interval: Duration) -> f64 {
-    match interval.is_zero() {
-        true => 0.0,
-        false => count as f64 / interval.as_secs_f64(),
-    }
+    if interval.is_zero() { 0.0 } else { count as f64 / interval.as_secs_f64() }
 }
 
 fn latency(requests: &Histogram) -> Option<Latency> {

@@ -88,9 +88,10 @@ pub fn reload(state: &dyn KvRead, older: &ClusterMap) -> Result<ClusterMap> {
     };
     let mut map = ClusterMap {
         epoch,
-        topology: match changes.topology {
-            true => super::load_topology(state)?,
-            false => older.topology.clone(),
+        topology: if changes.topology {
+            super::load_topology(state)?
+        } else {
+            older.topology.clone()
         },
         rows: older.rows.clone(),
     };

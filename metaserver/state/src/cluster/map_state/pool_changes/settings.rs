@@ -93,9 +93,10 @@ fn redundancy(pool: &Pool, settings: &PoolSettings) -> Result<(Redundancy, Optio
         ));
     }
     let current = Rules::of(pool).next_min_members.unwrap_or(min_members);
-    let wanted = settings.min_members.unwrap_or(match replicas > before {
-        true => current.max(DEFAULT_MIN_MEMBERS),
-        false => current.min(replicas),
+    let wanted = settings.min_members.unwrap_or(if replicas > before {
+        current.max(DEFAULT_MIN_MEMBERS)
+    } else {
+        current.min(replicas)
     });
     if !(1..=replicas).contains(&wanted) {
         return invalid(format!(

@@ -253,10 +253,7 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
                 if device == Device::Disk(id) {
                     drain.goal = drain.goal.max(goal);
                 }
-                let state = match out.contains(&id) {
-                    true => DiskState::Out,
-                    false => DiskState::Draining,
-                };
+                let state = if out.contains(&id) { DiskState::Out } else { DiskState::Draining };
                 set_unless_out(&mut topology, id, state);
             }
             if let (Device::Server(server), true) = (device, goal > Goal::Empty) {

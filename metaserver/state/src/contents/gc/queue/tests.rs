@@ -83,9 +83,10 @@ impl Leader {
     fn due(&mut self, disk: DiskId, until: Version) -> Vec<ChunkId> {
         let map = self.world.map();
         let state = Counted(&*self.world.kv, &self.reads);
-        let due = match self.queue.due_disks(&map, until).contains(&disk) {
-            true => all_pages(|from| self.queue.due(&state, &map, disk, until, from)),
-            false => Vec::new(),
+        let due = if self.queue.due_disks(&map, until).contains(&disk) {
+            all_pages(|from| self.queue.due(&state, &map, disk, until, from))
+        } else {
+            Vec::new()
         };
         let state = Counted(&*self.world.kv, &self.scanned);
         assert_eq!(

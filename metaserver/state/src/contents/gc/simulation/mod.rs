@@ -321,10 +321,11 @@ impl Simulation {
     fn deliver(&mut self) {
         if !self.reports.is_empty() {
             let at = self.random.random_range(0..self.reports.len());
-            let (disk, chunks) = match self.random.random() {
-                true => self.reports.swap_remove(at),
+            let (disk, chunks) = if self.random.random() {
+                self.reports.swap_remove(at)
+            } else {
                 // The report will be delivered again.
-                false => self.reports[at].clone(),
+                self.reports[at].clone()
             };
             self.gone(Some(disk), &chunks);
         }

@@ -138,13 +138,14 @@ impl Run<'_, '_> {
             parent = self.make_directory(parent, name, put.umask)?;
             self.attach(parent, &[], &[(OBJECT_XATTR, IMPLICIT)])?;
         }
-        let (inode, marker, digest): (_, &[u8], &[u8]) = match is_directory {
-            true => (
+        let (inode, marker, digest): (_, &[u8], &[u8]) = if is_directory {
+            (
                 self.make_directory(parent, names[last], put.umask)?,
                 MARKER,
                 &[],
-            ),
-            false => (self.make_file(parent, names[last], put)?, &[], &put.digest),
+            )
+        } else {
+            (self.make_file(parent, names[last], put)?, &[], &put.digest)
         };
         let values = [
             (OBJECT_XATTR, marker),
@@ -196,12 +197,12 @@ impl Run<'_, '_> {
         let has_metadata = values
             .iter()
             .any(|(name, value)| *name == METADATA_XATTR && !value.is_empty());
-        let stamp = match digest.is_empty() {
-            true => Vec::new(),
-            false if has_metadata && self.txn.level() >= FeatureLevel::V3 => {
-                [stamp(&attr, digest), fingerprint(&attr)].concat()
-            }
-            false => stamp(&attr, digest),
+        let stamp = if digest.is_empty() {
+            Vec::new()
+        } else if has_metadata && self.txn.level() >= FeatureLevel::V3 {
+            [stamp(&attr, digest), fingerprint(&attr)].concat()
+        } else {
+            stamp(&attr, digest)
         };
         let all = std::iter::once((OBJECT_XATTR, stamp.as_slice())).chain(values.iter().copied());
         for (name, value) in all.filter(|(_, value)| !value.is_empty()) {

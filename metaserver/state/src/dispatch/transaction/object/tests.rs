@@ -24,10 +24,8 @@ fn path(key: &str) -> ObjectPath {
 }
 
 fn object(key: &str) -> ObjectPut {
-    let (size, extents) = match key.ends_with('/') {
-        true => (0, Vec::new()),
-        false => (4, vec![inline(0, b"text")]),
-    };
+    let (size, extents) =
+        if key.ends_with('/') { (0, Vec::new()) } else { (4, vec![inline(0, b"text")]) };
     ObjectPut {
         path: path(key),
         expected: None,

@@ -66,9 +66,10 @@ impl Site {
                 continue;
             };
             let translate = |mirror: &Mirror| {
-                let (here, peer) = match mirror.here.cluster == client.file().cluster {
-                    true => (&mirror.here, &mirror.peer),
-                    false => (&mirror.peer, &mirror.here),
+                let (here, peer) = if mirror.here.cluster == client.file().cluster {
+                    (&mirror.here, &mirror.peer)
+                } else {
+                    (&mirror.peer, &mirror.here)
                 };
                 let rest = names(&path).strip_prefix(&names(&here.path)[..])?.to_vec();
                 Some([names(&peer.path), rest].concat().join(&b'/'))

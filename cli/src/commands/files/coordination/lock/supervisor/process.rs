@@ -63,9 +63,10 @@ fn spawn(command: &mut Command) -> Result<Pid, u8> {
     // If both `quarry` processes are killed at once, the kernel still kills the command itself.
     let die_with_supervisor = move || {
         rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-        match getppid() == Some(supervisor) {
-            true => Ok(()),
-            false => Err(io::Error::from(Errno::SRCH)),
+        if getppid() == Some(supervisor) {
+            Ok(())
+        } else {
+            Err(io::Error::from(Errno::SRCH))
         }
     };
     // SAFETY: the closure makes two system calls, and neither allocates nor locks.

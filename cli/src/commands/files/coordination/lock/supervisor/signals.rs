@@ -73,10 +73,7 @@ fn install(number: c_int, always: bool) -> io::Result<()> {
         action.sa_flags = libc::SA_SIGINFO | libc::SA_RESTART;
         libc::sigaction(number, &action, std::ptr::null_mut()) != 0
     };
-    match failed {
-        true => Err(io::Error::last_os_error()),
-        false => Ok(()),
-    }
+    if failed { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// Returns a non-blocking socket with one byte for each signal from now on.
