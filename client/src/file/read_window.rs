@@ -79,11 +79,13 @@ impl ReadWindow {
             return;
         }
         let before = self.before_trial.take();
-        let wanted = match rate < FAST {
+        let wanted = if self.waited < took / 16 && took >= TRIAL_TIME {
             // Units arrive in bursts, so only a long round shows that the reader is the limit.
-            _ if self.waited < took / 16 && took >= TRIAL_TIME => self.limit * 3 / 4,
-            true => (2 * self.limit).min((rate * WINDOW_SECONDS) as u64),
-            false => self.judge(rate, before),
+            self.limit * 3 / 4
+        } else if rate < FAST {
+            (2 * self.limit).min((rate * WINDOW_SECONDS) as u64)
+        } else {
+            self.judge(rate, before)
         };
         // A third of the memory is left to other readers.
         self.permit = None;

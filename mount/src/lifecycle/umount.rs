@@ -140,15 +140,14 @@ fn commit_queue(place: &Path, waits: bool) -> Result<()> {
             reached = (settled, Instant::now());
         }
         let is_done = settled >= *goal.get_or_insert(queued) || !waits;
+        if is_done && losses == 0 {
+            return Ok(());
+        }
         let (code, text) = if is_done {
-            if losses == 0 {
-                return Ok(());
-            } else {
-                (
-                    Code::Io,
-                    "some changes were not committed: the mount's log lists their paths",
-                )
-            }
+            (
+                Code::Io,
+                "some changes were not committed: the mount's log lists their paths",
+            )
         } else if reached.1.elapsed() > EXIT_TIMEOUT {
             (
                 Code::Unreachable,

@@ -294,18 +294,21 @@ impl Listing {
     ) -> Result<Option<(Arc<Entries>, bool)>> {
         let mut state = self.state.lock().await;
         let State { places, ahead } = &mut *state;
-        let limit = page_len(match self.with_attrs {
-            // An NFS server opens the directory for each request, and reads little of it.
-            _ if matches!(places.next, (0, Some(_))) => UNLEASED_ENTRIES,
-            true if client
+        let is_leased = || {
+            client
                 .metadata_cache_of(self.dir)
                 .stream_id(Instant::now())
-                .is_none() =>
-            {
-                UNLEASED_ENTRIES
-            }
-            true => PAGE_ENTRIES.1,
-            false => PAGE_ENTRIES.0,
+                .is_some()
+        };
+        let limit = page_len(if matches!(places.next, (0, Some(_))) {
+            // An NFS server opens the directory for each request, and reads little of it.
+            UNLEASED_ENTRIES
+        } else if !self.with_attrs {
+            PAGE_ENTRIES.0
+        } else if is_leased() {
+            PAGE_ENTRIES.1
+        } else {
+            UNLEASED_ENTRIES
         });
         let mut is_new = false;
         loop {

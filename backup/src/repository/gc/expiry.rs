@@ -98,11 +98,14 @@ struct Quality<'a> {
 impl Quality<'_> {
     fn of<'a>((id, manifest): &'a Backup, damaged: &HashSet<BackupId>) -> Quality<'a> {
         let notes = manifest.notes().unwrap_or_default();
-        let grade = match manifest.is_whole() {
-            _ if notes.excludes_all => Grade::Empty,
-            _ if damaged.contains(id) => Grade::Damaged,
-            false => Grade::Incomplete,
-            true => Grade::Whole,
+        let grade = if notes.excludes_all {
+            Grade::Empty
+        } else if damaged.contains(id) {
+            Grade::Damaged
+        } else if manifest.is_whole() {
+            Grade::Whole
+        } else {
+            Grade::Incomplete
         };
         let is_regular = notes.origin.is_none_or(|origin| !origin.is_extra);
         Quality {

@@ -346,7 +346,7 @@ async fn a_backup_or_prune_adds_the_copies_to_an_old_repository() {
             .unwrap();
         assert!(mock.names("trees/").is_empty());
         if by_prune {
-            drop(prune(&repository, None, true).await.unwrap())
+            prune(&repository, None, true).await.unwrap();
         } else {
             assert_eq!(back_up(&repository, &first).await.unwrap().1, 0)
         }

@@ -345,7 +345,7 @@ impl Keeper {
             lock: self.lock,
             waits: self.options.wait != Some(Duration::ZERO),
         };
-        self.client.context.mutate_in(Some(session), lock).await?;
+        self.client.context.submit_in(Some(session), lock).await?;
         // The previous holder may have removed the file, and a lock on a removed file excludes no later holder.
         let is_current = Transaction {
             conditions: vec![Condition {
@@ -459,7 +459,7 @@ impl Keeper {
             start: 0,
             end: END,
         };
-        match context.mutate_in(Some(session), unlock).await {
+        match context.submit_in(Some(session), unlock).await {
             Ok(_) => Ok(()),
             Err(error) if error.code == Code::SessionLost => Ok(()),
             Err(error) => {

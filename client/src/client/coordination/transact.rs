@@ -22,7 +22,7 @@ impl Client {
             let list = list_op(ops.collect());
             let context = self.context.clone();
             runtime.spawn(async move {
-                if let Err(error) = context.mutate_in(Some(session), list).await {
+                if let Err(error) = context.submit_in(Some(session), list).await {
                     tracing::debug!(%error, "cannot delete the files of a failed transaction");
                 }
             });
@@ -41,7 +41,7 @@ impl Client {
             let mut repairs_left = transaction.steps.len() + 2;
             loop {
                 let op = Op::Transact(transaction.clone());
-                let reply = self.context.mutate_in(only, op).await?;
+                let reply = self.context.submit_in(only, op).await?;
                 let outcome = expect_reply!(reply, OpReply::Transacted(outcome) => outcome, "the outcome of a transaction")?;
                 match &outcome {
                     Outcome::Aborted {

@@ -63,7 +63,7 @@ impl Client {
             // A file that gets a name in the meantime must not be emptied.
             let expectations = vec![Expectation::Inode { inode, modified_at }];
             let all = Op::List { expectations, ops };
-            match self.context.mutate_in(session, all).await {
+            match self.context.submit_in(session, all).await {
                 // The session's unnamed files ended with it.
                 Err(error) if error.code == Code::SessionLost => Ok(()),
                 done => done.map(drop),

@@ -185,7 +185,7 @@ impl Requesting<'_> {
         self.in_doubt = Some(sessions.session(deadline).await?);
         let act_as = client.context.act_as.as_deref();
         let done = sessions
-            .mutate_in(None, act_as, Op::Delegation(op), deadline)
+            .send_once_in(None, act_as, Op::Delegation(op), deadline)
             .await;
         let is_unknown = matches!(&done, Err(error) if error.code == Code::UnknownOutcome);
         self.in_doubt = sessions.current().filter(|_| is_unknown || done.is_ok());

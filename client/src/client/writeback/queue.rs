@@ -267,11 +267,14 @@ impl Queue {
     }
 
     fn entry_due_at(&self, entry: &Entry) -> Instant {
-        match entry.is_open {
-            _ if entry.position <= self.wanted => entry.queued_at,
-            true => entry.queued_at + self.delay.max(OPEN_DELAY_MIN),
-            false if self.is_long() => entry.queued_at,
-            false => entry.queued_at + self.delay,
+        if entry.position <= self.wanted {
+            entry.queued_at
+        } else if entry.is_open {
+            entry.queued_at + self.delay.max(OPEN_DELAY_MIN)
+        } else if self.is_long() {
+            entry.queued_at
+        } else {
+            entry.queued_at + self.delay
         }
     }
 

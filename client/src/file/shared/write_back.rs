@@ -281,7 +281,7 @@ impl SharedFile {
                 return Ok(None);
             };
             let committing = self.committing.write().await;
-            let replies = match context.mutate_in(Some(session), all).await {
+            let replies = match context.submit_in(Some(session), all).await {
                 Ok(OpReply::List(replies)) => replies,
                 Ok(_) => return Err(unexpected("the results of a batch")),
                 Err(error) if context.shared.data.staging.handle_refusal(some, &error) => {

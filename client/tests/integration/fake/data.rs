@@ -182,7 +182,7 @@ impl FrameSink for Sink {
             if late.is_zero() {
                 acknowledging.await
             } else {
-                drop(tokio::spawn(acknowledging))
+                tokio::spawn(acknowledging);
             }
             Ok(())
         })

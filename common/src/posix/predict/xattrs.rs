@@ -127,8 +127,7 @@ impl Inode {
         self.check_may_set(caller, name)?;
         if self.forget_xattr(name) {
             self.attr.ctime = time
-        } else if matches!(name, ACCESS | DEFAULT) {
-        } else {
+        } else if !matches!(name, ACCESS | DEFAULT) {
             return Err(self.no_attribute());
         }
         Ok(())

@@ -20,9 +20,9 @@ pub struct Removed {
 impl Removed {
     /// Records a removal.
     pub fn note(&mut self, name: ChunkName) {
-        let has_room = self.names.len() < REMOVED_MAX || self.names.contains_key(&name);
-        if has_room {
-            drop(self.names.insert(name, self.flushes))
+        let has_space = self.names.len() < REMOVED_MAX || self.names.contains_key(&name);
+        if has_space {
+            self.names.insert(name, self.flushes);
         } else {
             self.more = Some(self.flushes)
         }

@@ -49,10 +49,12 @@ impl Readlink {
         let mut objects = Vec::new();
         let all = context.with_client(async |client| {
             let paths = expand_at(client, &self.at, &paths).await?;
-            let end: &[u8] = match self.zero {
-                _ if self.no_newline && paths.len() == 1 => b"",
-                true => b"\0",
-                false => b"\n",
+            let end: &[u8] = if self.no_newline && paths.len() == 1 {
+                b""
+            } else if self.zero {
+                b"\0"
+            } else {
+                b"\n"
             };
             for_each(context, &paths, async |path| {
                 let target = if resolves {

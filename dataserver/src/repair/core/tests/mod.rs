@@ -58,7 +58,7 @@ fn map(epoch: u64, members: &[(u32, bool, u64)], holders: &[(u32, u64, u64)]) ->
     };
     map.topology.pools.insert(POOL, pool);
     let member = |(disk, complete, since): &(u32, bool, u64)| {
-        let state = if complete { MemberState::Complete } else { MemberState::Filling };
+        let state = if *complete { MemberState::Complete } else { MemberState::Filling };
         Some(Member {
             disk: DiskId(*disk),
             state,

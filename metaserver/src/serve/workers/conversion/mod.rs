@@ -65,7 +65,7 @@ impl ShardService {
             topology: &map.topology,
             version_before: &|age| self.clock.version_before(age),
             is_full,
-            combined_until,
+            packed_until: combined_until,
         };
         blocking(|| selector.survey(&*self.kv.view(), from, &options))
     }

@@ -53,9 +53,9 @@ pub(super) fn set_superuser(txn: &mut Txn<'_>, name: &str, dirs: Vec<InodeId>) -
     let uid = find(txn, name)?.uid;
     update(txn, |roles| {
         if dirs.is_empty() {
-            drop(roles.superusers.remove(&uid))
+            roles.superusers.remove(&uid);
         } else {
-            drop(roles.superusers.insert(uid, dirs))
+            roles.superusers.insert(uid, dirs);
         }
     })
 }

@@ -453,7 +453,7 @@ impl Player {
         let (purged, _) = self.world.purge(gone.clone(), records_max);
         for inode in gone {
             if purged.contains(&inode) {
-                drop(self.files.remove(&inode))
+                self.files.remove(&inode);
             } else {
                 // The file is partly purged, so its contents are no longer read.
                 self.files.remove(&inode);

@@ -48,7 +48,7 @@ impl Run<'_, '_> {
                 mode,
                 parents,
             } => {
-                if parents {
+                if *parents {
                     self.mkdir_all(path, *mode)
                 } else {
                     self.mkdir(path, *mode)
