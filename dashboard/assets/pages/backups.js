@@ -58,6 +58,14 @@ function scheduleList({ schedules, more }, now) {
 }
 
 /**
+ * A stored rule has `12m` for months, which people read as minutes.
+ * @param {string} rule
+ */
+function retention(rule) {
+  return rule.replace(/\b(\d+)m\b/, "$1mo");
+}
+
+/**
  * @param {Schedule} schedule
  * @param {number} now
  */
@@ -70,10 +78,10 @@ function scheduleItem(schedule, now) {
     failed && el("p.alarm", capitalized(failed)),
     facts([
       ["Snapshots", when],
-      ["Snapshots kept", schedule.keep],
+      ["Snapshots kept", retention(schedule.keep)],
       ["Last run", ran_at === null ? "Not yet" : since(ran_at, now)],
       ["Backup target", backup === null ? el("span.muted", "None") : el("span.name", backup)],
-      backup !== null && ["Backups kept", schedule.keep_backups ?? "All"],
+      backup !== null && ["Backups kept", retention(schedule.keep_backups ?? "All")],
       backup !== null && ["Backed up as of", backed_up_at === null ? "Not yet" : since(backed_up_at, now)],
     ]),
   );
