@@ -9,7 +9,7 @@
 # ends of the servers' logs when a drill fails are in the folder that is named at the end, beside the table of results.
 #
 # QUARRY_READ_TRANSPORT=quic or tcp makes large reads use only that transport. QUARRY_DRILL_READ_ENCRYPTION=off switches
-# off the encryption of reads over TCP.
+# off the encryption of reads over TCP. QUARRY_BINARY names the quarry to use instead of building one.
 set -uo pipefail
 cd "$(dirname "$0")/.."
 . scripts/env.sh
@@ -21,17 +21,18 @@ out=$(mktemp -d "${TMPDIR:-/tmp}/quarry-drills.XXXXXX")
 
 # Drills are tested with debug assertions; figures are measured with the binary that users run.
 if [ "${1:-}" = figures ]; then
-  quarry_build_release || exit 1
-  profile=release which=(--ignored drills::figures::)
+  [ -n "${QUARRY_BINARY:-}" ] || quarry_build_release || exit 1
+  export QUARRY_BINARY=${QUARRY_BINARY:-$CARGO_TARGET_DIR/release/quarry}
+  which=(--ignored drills::figures::)
 else
   scripts/at-fixed-path.sh cargo build --locked --workspace --bins || exit 1
-  profile=dev which=("${@:-drills::}")
+  which=("${@:-drills::}")
 fi
 
 failed=0
 for seed in $seeds; do
   # One after the other: each takes the whole machine and measures time.
-  QUARRY_DRILL_SEED=$seed scripts/at-fixed-path.sh cargo test --locked --profile $profile --workspace --test cluster -- \
+  QUARRY_DRILL_SEED=$seed scripts/at-fixed-path.sh cargo test --locked --workspace --test cluster -- \
     --nocapture --test-threads=1 "${which[@]}" >"$out/seed-$seed.log" 2>&1 || failed=1
   grep -E '^test .* (ok|FAILED)$|(ok|FAILED)$' "$out/seed-$seed.log" | sort | uniq -c | sed "s/^/seed $seed: /"
 done

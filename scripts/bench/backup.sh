@@ -5,6 +5,7 @@
 #   scripts/bench/backup.sh [TREE]     default: /usr/share and /usr/lib/x86_64-linux-gnu
 #
 # QUARRY_BENCH_DIR: where everything goes (default: /var/tmp).
+# QUARRY_BINARY names the quarry to use instead of a release build.
 set -euo pipefail
 trees=("$@")
 [ $# -gt 0 ] || trees=(/usr/share /usr/lib/x86_64-linux-gnu)
@@ -12,8 +13,8 @@ cd "$(dirname "$0")/../.."
 . scripts/env.sh
 quarry_build_setup
 quarry_install restic
-quarry_build_release
-quarry=$CARGO_TARGET_DIR/release/quarry
+[ -n "${QUARRY_BINARY:-}" ] || quarry_build_release
+quarry=${QUARRY_BINARY:-$CARGO_TARGET_DIR/release/quarry}
 
 scratch=$(mktemp -d "${QUARRY_BENCH_DIR:-/var/tmp}/quarry-backup.XXXXXX")
 export QUARRY_CLUSTER=$scratch/cluster/client.toml RESTIC_PASSWORD=x RESTIC_CACHE_DIR=$scratch/cache

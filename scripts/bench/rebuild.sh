@@ -5,6 +5,7 @@
 #
 #   scripts/bench/rebuild.sh [GIB] [DIR]   # GIB: what the disk holds when it is lost (default: 10)
 #                                    # DIR: where the cluster goes (default: /var/tmp)
+# QUARRY_BINARY names the quarry to use instead of a release build.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 gib=${1:-10}
@@ -12,8 +13,8 @@ place=$(realpath "${2:-/var/tmp}")
 . scripts/env.sh
 quarry_build_setup
 quarry_install jq bc
-quarry_build_release
-quarry=$CARGO_TARGET_DIR/release/quarry
+[ -n "${QUARRY_BINARY:-}" ] || quarry_build_release
+quarry=${QUARRY_BINARY:-$CARGO_TARGET_DIR/release/quarry}
 
 scratch=$(mktemp -d "$place/quarry-rebuild.XXXXXX")
 home=$scratch/cluster

@@ -8,8 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-/// The `quarry` binary beside this test.
+/// The binary that `QUARRY_BINARY` names, or else the `quarry` beside this test.
 pub fn quarry() -> PathBuf {
+    if let Some(binary) = std::env::var_os("QUARRY_BINARY") {
+        return binary.into();
+    }
     let here = std::env::current_exe().expect("a process knows its executable");
     // target/PROFILE/deps/TEST -> target/PROFILE/quarry
     let folder = here

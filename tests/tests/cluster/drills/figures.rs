@@ -7,9 +7,6 @@ use quarry_tests::load::{Kind, Plan};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The number of kills.
-const DEATHS: usize = 20;
-
 /// The effects of a kill show within this time.
 const LASTING: Duration = Duration::from_secs(8);
 
@@ -28,11 +25,12 @@ const SETUP: Setup = Setup {
 /// Kills servers repeatedly, and prints the longest gap and the slowest operation of each kind.
 fn measure(
     setup: Setup,
+    kills: usize,
     mut victim: impl FnMut(&mut Drill, usize) -> Result<String>,
 ) -> Result<()> {
     run(setup, |drill| {
         let mut gaps: BTreeMap<Kind, Vec<(Duration, Duration)>> = BTreeMap::new();
-        for number in 0..DEATHS {
+        for number in 0..kills {
             let victim = victim(drill, number)?;
             drill.strike_and(&Fault::Killed(vec![victim]), |drill| {
                 std::thread::sleep(LASTING);
@@ -53,7 +51,7 @@ fn measure(
             };
             let ((gap, gap_max), (slow, slow_max)) = (sorted(|one| one.0), sorted(|one| one.1));
             println!(
-                "figure | {} | {kind:?} | none for {gap:.2} s (median of {DEATHS}), {gap_max:.2} s (most) | slowest {slow:.2} s, {slow_max:.2} s",
+                "figure | {} | {kind:?} | none for {gap:.2} s (median of {kills}), {gap_max:.2} s (most) | slowest {slow:.2} s, {slow_max:.2} s",
                 setup.name
             );
         }
@@ -62,24 +60,24 @@ fn measure(
 }
 
 #[test]
-#[ignore = "takes half an hour, since who dies again waits for longer each time: scripts/drills.sh figures"]
+#[ignore = "takes some minutes: scripts/drills.sh figures"]
 fn figures_of_dead_dataservers() -> Result<()> {
     let setup = Setup {
         name: "figures_of_dead_dataservers",
         ..SETUP
     };
-    // Take turns, because a server that fails repeatedly waits longer each time.
-    measure(setup, |drill, number| {
-        Ok(drill.dataservers().swap_remove(number % setup.dataservers))
+    // Each dies once, because a server that fails repeatedly waits longer each time before it may return.
+    measure(setup, setup.dataservers, |drill, number| {
+        Ok(drill.dataservers().swap_remove(number))
     })
 }
 
 #[test]
-#[ignore = "takes four minutes: scripts/drills.sh figures"]
+#[ignore = "takes some minutes: scripts/drills.sh figures"]
 fn figures_of_dead_leaders() -> Result<()> {
     let setup = Setup {
         name: "figures_of_dead_leaders",
         ..SETUP
     };
-    measure(setup, |drill, _| Ok(drill.leader()?.0))
+    measure(setup, 10, |drill, _| Ok(drill.leader()?.0))
 }
