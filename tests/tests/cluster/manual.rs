@@ -39,6 +39,11 @@ pub fn run_examples_with(page: &str, tools: &[&Path], variables: &[(&str, &str)]
         .filter_map(|rest| Some(rest.split_once("```")?.0))
         .collect();
     ensure!(script.contains("quarry "), "{page} has no examples");
+    // The reader's default client file may be that of a real cluster.
+    ensure!(
+        !script.contains("quarry dev ") || script.contains("export QUARRY_CLUSTER="),
+        "{page} does not select its development cluster"
+    );
     run_script(&script, tools, variables)
 }
 

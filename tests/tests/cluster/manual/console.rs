@@ -167,7 +167,6 @@ fn snapshots() -> Result<()> {
     let change =
         "echo more | quarry append /home/anna/notes.txt; quarry rm /home/anna/thesis/2.tex";
     Page::read("docs/use/snapshots.md")?
-        .before("quarry cat", "quarry snapshot create /home before")
         .before("quarry snapshot diff", change)
         .before(
             "quarry undelete purge",
@@ -238,6 +237,6 @@ fn mirrors() -> Result<()> {
         quarry --cluster primary/client.toml put table /data";
     Page::read("docs/recover/mirrors.md")?
         .replace("primary.toml", "primary/client.toml")
-        .replace("--every 1m", "")
+        .replace("--every 1min", "")
         .run(setup)
 }
