@@ -204,7 +204,12 @@ class Quarry(System):
             self.start_server("dataserver", number + 1)
         for server in self.servers:
             server.wait_for_line("ready")
-        wait_until("a healthy cluster", lambda: bool(self.json("status")["healthy"]), pause=0.2)
+        wait_until("a clean cluster", self.is_clean, pause=0.2)
+
+    def is_clean(self) -> bool:
+        """Several machines with a single metaserver never count as healthy, so this looks at the data alone."""
+        pools = self.json("status")["pools"]
+        return bool(pools) and all(pool["clean"] == pool["pg_count"] for pool in pools)
 
     def start_server(self, role: str, number: int) -> Server:
         name = f"{role}-{number}"
