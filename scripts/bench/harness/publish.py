@@ -18,6 +18,8 @@ def filled(page: Path, blocks: Mapping[str, str]) -> str:
     text = page.read_text()
     for name, block in blocks.items():
         place = re.search(f"<!-- results: {name} -->\n(.*?)<!-- end -->", text, re.DOTALL)
+        if not place and not block:
+            continue
         if not place:
             raise ValueError(f"'{page}' has no markers for '{name}'")
         text = f"{text[: place.start(1)]}\n{block or 'Not measured.'}\n\n{text[place.end(1) :]}"
