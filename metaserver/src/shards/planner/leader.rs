@@ -160,6 +160,28 @@ impl Leader<'_> {
         self.coordinate_with(mutation, &propose).await
     }
 
+    /// The released name of [`Leader::coordinate`].
+    ///
+    /// # Errors
+    /// Those of that method.
+    #[deprecated(note = "renamed to `coordinate`")]
+    pub async fn mutate(self, mutation: &Mutation<'_>) -> Result<Reply> {
+        self.coordinate(mutation).await
+    }
+
+    /// The released name of [`Leader::coordinate_with`].
+    ///
+    /// # Errors
+    /// Those of that method.
+    #[deprecated(note = "renamed to `coordinate_with`")]
+    pub async fn mutate_with<'p>(
+        self,
+        mutation: &Mutation<'_>,
+        propose: &(dyn Fn() -> BoxFuture<'p, Result<Reply>> + Sync),
+    ) -> Result<Reply> {
+        self.coordinate_with(mutation, propose).await
+    }
+
     /// Like [`Leader::coordinate`], with the caller's way to propose the mutation as a command of this shard.
     pub async fn coordinate_with<'p>(
         self,
