@@ -133,7 +133,9 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
         certificate,
     } = change;
     let role = Role::ALL.into_iter().find(|known| known.as_str() == role);
-    let role = role.ok_or_else(|| Error::malformed("a certificate has an unknown role"))?;
+    let role = role
+        .ok_or_else(|| Error::malformed("a certificate has an unknown role"))
+        .map_err(OpError::Refused)?;
     if let Some(new) = updated(txn.state(), role, &id, certificate).map_err(OpError::Broken)? {
         txn.put(Family::Servers, key(role, &id), &new);
     }

@@ -89,7 +89,7 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
         reserved,
     } = change;
     if let Some(record) = txn.get(Family::Servers, &key(&token))? {
-        check_claim(&record, claim, role)?;
+        check_claim(&record, claim, role).map_err(OpError::Refused)?;
         return Ok(());
     }
     let id = match role {
@@ -121,7 +121,7 @@ fn number_dataserver(txn: &mut Txn<'_>, reserved: u32) -> OpResult<ServerId> {
     let enrolled: Option<NumberRecord> = txn.get(Family::Servers, LAST_DATASERVER)?;
     let next = u64::from(registered.max(reserved)).max(enrolled.unwrap_or_default().0) + 1;
     let id = u32::try_from(next)
-        .map_err(|_| Error::new(Code::ClusterFull, "all dataserver ids are used up"))?;
+        .map_err(|_| OpError::refused(Code::ClusterFull, "all dataserver ids are used up"))?;
     txn.put(
         Family::Servers,
         LAST_DATASERVER.to_vec(),

@@ -5,7 +5,7 @@ use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::Record;
 use crate::namespace::fences;
 use quarry_common::wire::meta::mirror::{Mirror, MirrorChange};
-use quarry_common::{Code, Error, Result, codec};
+use quarry_common::{Code, Result, codec};
 use quarry_metaserver_store::{Family, KvRead, read_all};
 use std::collections::BTreeMap;
 
@@ -34,7 +34,10 @@ pub(crate) fn apply(txn: &mut Txn<'_>, change: MirrorChange) -> OpResult<()> {
         return Ok(());
     }
     if stored.map(|stored| stored.serial) != change.expected {
-        return Err(Error::new(Code::Changed, "another process has taken over this mirror").into());
+        return Err(OpError::refused(
+            Code::Changed,
+            "another process has taken over this mirror",
+        ));
     }
     match &change.record {
         Some(record) => txn.put(Family::System, key, record),
@@ -45,16 +48,17 @@ pub(crate) fn apply(txn: &mut Txn<'_>, change: MirrorChange) -> OpResult<()> {
         let text = format!(
             "a cluster is limited to {MIRRORS_MAX} mirrors, with {RECORD_LEN_MAX} bytes of settings each"
         );
-        return Err(Error::new(Code::TooBig, text).into());
+        return Err(OpError::refused(Code::TooBig, text));
     }
     let mut tokens = BTreeMap::new();
     for mirror in all {
         if let Some(target) = mirror.target
             && tokens.insert(mirror.here.dir, target.token).is_some()
         {
-            return Err(
-                Error::new(Code::Exists, "the directory already mirrors another source").into(),
-            );
+            return Err(OpError::refused(
+                Code::Exists,
+                "the directory already mirrors another source",
+            ));
         }
     }
     fences::store(txn, tokens);

@@ -13,7 +13,7 @@ use quarry_common::ids::{InodeId, KeyNumber, ServerId};
 use quarry_common::limits::CAPABILITY_LIFE;
 use quarry_common::time::Nanos;
 use quarry_common::token::Key;
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Result};
 use quarry_metaserver_store::{Family, KvRead};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -194,7 +194,7 @@ fn add(
         && record.newest.0.checked_add(1) == Some(capability.number.0);
     if !is_next || !map_state::topology(txn)?.servers.keys().eq(receipts.keys()) {
         let text = "the keys or the dataservers changed while new keys were being prepared";
-        return Err(Error::new(Code::Changed, text).into());
+        return Err(OpError::refused(Code::Changed, text));
     }
     (record.newest, record.requested) = (capability.number, false);
     record.receipts_from = secrets::next_receipt_key(txn)?;

@@ -44,7 +44,9 @@ pub fn apply(txn: &mut Txn<'_>, change: ScrubChange) -> OpResult<()> {
     map_state::check_begun(txn)?;
     let mut record = load(txn.state()).map_err(OpError::Broken)?;
     let topology = map_state::topology(txn)?;
-    record.apply(&topology, change, txn.version())?;
+    record
+        .apply(&topology, change, txn.version())
+        .map_err(OpError::Refused)?;
     txn.put(Family::System, keys::system(SystemKey::Scrub), &record);
     Ok(())
 }

@@ -6,10 +6,10 @@
 //! | `token_count/`, uid (4) | the number of the user's tokens |
 
 use crate::engine::txn::{Txn, load};
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::NumberRecord;
 use quarry_common::wire::meta::gateway::{TokenChange, TokenId};
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Result};
 use quarry_metaserver_store::{Family, KvRead};
 use std::ops::ControlFlow;
 
@@ -71,7 +71,7 @@ fn count(txn: &mut Txn<'_>, token_key: &[u8], change: i64) -> OpResult<()> {
             let text = format!(
                 "a user is limited to {USER_TOKENS_MAX} delegation tokens: cancel those of finished jobs"
             );
-            return Err(Error::new(Code::Busy, text).into());
+            return Err(OpError::refused(Code::Busy, text));
         }
     }
     Ok(())

@@ -155,7 +155,7 @@ pub fn forget(txn: &mut Txn<'_>, pool: PoolId, chunk: ChunkId) -> OpResult<()> {
             let text = format!(
                 "cannot drop the record of chunk {chunk} of pool {pool}: it is still referenced"
             );
-            return Err(Error::bug(text).into());
+            return Err(OpError::Refused(Error::bug(text)));
         }
     }
     unlist(txn, pool, chunk)

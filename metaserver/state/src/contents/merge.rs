@@ -7,13 +7,13 @@ use super::extents::Edit;
 use super::{receipts, rewrites};
 use crate::engine::txn::Txn;
 use crate::format::keys::{self, SystemKey};
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{ExtentSource, Flags};
 use crate::format::reply::Reply;
 use crate::format::span::Span;
+use quarry_common::Code;
 use quarry_common::ids::{ChunkOffset, FileOffset, InodeId, SessionId, Version};
 use quarry_common::token::Receipt;
-use quarry_common::{Code, Error};
 use quarry_metaserver_store::Family;
 use serde::{Deserialize, Serialize};
 
@@ -39,7 +39,7 @@ pub fn merge(txn: &mut Txn<'_>, session: SessionId, merged: &Merged) -> OpResult
         let end = base.checked_add(*len).filter(|end| *end <= receipt.len);
         let (Some(span), Some(end)) = (span, end) else {
             let text = format!("cannot merge {len} bytes at offset {offset}");
-            return Err(Error::new(Code::Invalid, text).into());
+            return Err(OpError::refused(Code::Invalid, text));
         };
         let source = |at: ChunkOffset| ExtentSource::Chunk {
             pool: receipt.pool,
@@ -51,7 +51,7 @@ pub fn merge(txn: &mut Txn<'_>, session: SessionId, merged: &Merged) -> OpResult
     }
     if !has_replaced {
         let text = format!("inode {inode} was overwritten while its extents were being merged");
-        return Err(Error::new(Code::Changed, text).into());
+        return Err(OpError::refused(Code::Changed, text));
     }
     let sources = edit.merged_chunks();
     edit.finish()?;

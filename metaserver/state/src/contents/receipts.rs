@@ -47,7 +47,7 @@ pub fn accept(txn: &mut Txn<'_>, actor: &Actor<'_>, receipt: &Receipt) -> OpResu
             "cannot commit replicas of chunk {chunk}: pool '{}' is erasure-coded",
             in_pool.name
         );
-        return Err(Error::new(Code::BadReceipt, text).into());
+        return Err(OpError::refused(Code::BadReceipt, text));
     }
     check_id(txn, actor.session, pool, chunk)?;
     if len == 0 || len > in_pool.chunk_len_max {
@@ -71,7 +71,7 @@ pub fn accept(txn: &mut Txn<'_>, actor: &Actor<'_>, receipt: &Receipt) -> OpResu
              {pool}.{pg} changed members at epoch {}, and they have not confirmed it: try again",
             row.epoch
         );
-        return Err(Error::new(Code::OldReceipt, text).into());
+        return Err(OpError::refused(Code::OldReceipt, text));
     };
     let (present, min) = (row.present(), in_pool.redundancy.min_members());
     if present < min {
@@ -86,7 +86,9 @@ pub fn accept(txn: &mut Txn<'_>, actor: &Actor<'_>, receipt: &Receipt) -> OpResu
         .into());
     }
     let members: Vec<DiskId> = row.chain().collect();
-    check_signatures(txn.state(), &topology, receipt, &members).map_err(OpError::Broken)??;
+    check_signatures(txn.state(), &topology, receipt, &members)
+        .map_err(OpError::Broken)?
+        .map_err(OpError::Refused)?;
     txn.require(
         (receipt.epoch, receipt.len, receipt.crc) == (row.epoch, len, crc),
         "the current members have signed for the committed bytes",

@@ -7,12 +7,12 @@ use crate::format::records::InodeRecord;
 use crate::format::refusal::{Name, Refusal, in_list};
 use crate::format::span::Span;
 use crate::namespace::{access, acls};
+use quarry_common::Code;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::{LINKS_MAX, LIST_NAMES_MAX, LIST_OPS_MAX};
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::op::InList;
 use quarry_common::wire::meta::{Expectation, Op, OpReply};
-use quarry_common::{Code, Error};
 
 /// The limit on the records that a list changes, not counting its last operation. Applying that many takes a few
 /// milliseconds. Creating a thousand files needs a third of it, but a small request could otherwise change a million
@@ -58,11 +58,11 @@ pub fn list(
     }
     if contains(InList::Transaction) {
         let text = "a list cannot contain a transaction: send it on its own";
-        return Err(Error::new(Code::Invalid, text).into());
+        return Err(OpError::refused(Code::Invalid, text));
     }
     if contains(InList::Delegation) {
         let text = "a list cannot contain an operation on a delegation: send it on its own";
-        return Err(Error::new(Code::Invalid, text).into());
+        return Err(OpError::refused(Code::Invalid, text));
     }
     if contains(InList::Standalone) {
         return Err(Refusal::NotAllowedInList.into());

@@ -3,11 +3,11 @@
 use super::list;
 use crate::dispatch;
 use crate::engine::txn::{Actor, Txn};
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::ops::gateway::calls::{by_key, remember};
+use quarry_common::Code;
 use quarry_common::wire::meta::op::OpFlag;
 use quarry_common::wire::meta::{CallKey, Expectation, Op, OpReply, Outcome};
-use quarry_common::{Code, Error};
 use quarry_metaserver_store::Family;
 
 /// Applies the operations unless the call was applied before. A call that fails is not remembered.
@@ -20,7 +20,7 @@ pub fn once(
 ) -> OpResult<OpReply> {
     if !ops.iter().all(|op| op.has(OpFlag::InOnce)) {
         let text = "only changes of names, attributes and snapshots can be applied once per call";
-        return Err(Error::new(Code::Invalid, text).into());
+        return Err(OpError::refused(Code::Invalid, text));
     }
     let uid = actor.caller.uid;
     if txn.get_bytes(Family::System, &by_key(uid, key))?.is_some() {

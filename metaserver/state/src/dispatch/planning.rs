@@ -11,11 +11,11 @@ use crate::engine::sharding::recorder::{holder, record, unless_incomplete};
 use crate::engine::txn::{Actor, Txn};
 use crate::format::op_error::{OpError, OpResult};
 use crate::ops::gateway::leases;
+use quarry_common::Code;
 use quarry_common::ids::Version;
 use quarry_common::wire::meta::delegation::DelegationReply;
 use quarry_common::wire::meta::op::AcrossShards;
 use quarry_common::wire::meta::{Attr, FileKind, LeaseOp, Op, OpReply, RenameMode};
-use quarry_common::{Code, Error};
 
 /// Runs an operation in a dry run.
 pub(crate) fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
@@ -36,7 +36,7 @@ pub(crate) fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpR
 fn lower(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
     if let Some(what) = needs_one_shard(txn, op) {
         let text = format!("an operation that spans metadata shards cannot {what}");
-        return Err(Error::new(Code::CrossDevice, text).into());
+        return Err(OpError::refused(Code::CrossDevice, text));
     }
     load_snapshots(txn, op)?;
     let session = op

@@ -1,7 +1,7 @@
 //! The error type of state machine operations.
 
 use super::refusal::Refusal;
-use quarry_common::Error;
+use quarry_common::{Code, Error};
 
 /// Why an operation failed. The two cases must stay apart: a refusal is the same on every metaserver and becomes the
 /// reply, while a broken state may be local. An unreadable one stops the state machine, and an inconsistent one
@@ -14,11 +14,20 @@ pub enum OpError {
     Broken(Error),
 }
 
+impl OpError {
+    /// A refusal with this code and text.
+    pub(crate) fn refused(code: Code, text: impl Into<String>) -> OpError {
+        OpError::Refused(Error::new(code, text))
+    }
+}
+
 /// The result of an operation.
 pub type OpResult<T> = Result<T, OpError>;
 
+/// Only for programs that were written against a release. Clippy and this crate's tests are compiled without it, because a
+/// bare `?` would turn a failed read of one metaserver into a refusal.
+#[cfg(not(any(test, clippy)))]
 impl From<Error> for OpError {
-    /// Treats the error as a refusal. Code that reads the state must wrap its errors in [`OpError::Broken`] explicitly.
     fn from(error: Error) -> OpError {
         OpError::Refused(error)
     }

@@ -13,9 +13,9 @@ use crate::format::data_records::Present;
 use crate::format::keys::{self, SystemKey};
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{DentryRecord, InodeRecord};
+use quarry_common::Code;
 use quarry_common::ids::{ChunkId, InodeId, PoolId};
 use quarry_common::wire::meta::fsck::{Count, Subject};
-use quarry_common::{Code, Error};
 use quarry_metaserver_store::{Family, read_all};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -45,7 +45,7 @@ pub fn correct(txn: &mut Txn<'_>, corrections: &Corrections) -> OpResult<()> {
     let generation = txn.number(SystemKey::CountCorrections)?;
     if generation != corrections.generation {
         let text = "counts were corrected since this recount: run 'quarry fsck' again";
-        return Err(Error::new(Code::Stale, text).into());
+        return Err(OpError::refused(Code::Stale, text));
     }
     txn.set_number(SystemKey::CountCorrections, generation + 1);
     for correction in &corrections.list {

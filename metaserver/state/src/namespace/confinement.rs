@@ -87,7 +87,7 @@ pub(crate) fn outside(code: Code) -> Error {
 pub(crate) fn check(state: &dyn KvRead, caller: &Caller, inode: InodeId) -> OpResult<()> {
     match reach(state, caller, inode).map_err(OpError::Broken)? {
         Reach::Inside => Ok(()),
-        Reach::Above | Reach::Outside => Err(outside(Code::AccessDenied).into()),
+        Reach::Above | Reach::Outside => Err(OpError::Refused(outside(Code::AccessDenied))),
     }
 }
 
@@ -113,7 +113,7 @@ pub(crate) fn check_op(txn: &Txn<'_>, caller: &Caller, op: &Op) -> OpResult<()> 
         | Op::Object(_)
         | Op::Direct(_) => {
             let text = "a machine's identity cannot be used for gateways";
-            return Err(Error::new(Code::NotPermitted, text).into());
+            return Err(OpError::refused(Code::NotPermitted, text));
         }
         _ => Vec::from_iter(op.main_inode()),
     };

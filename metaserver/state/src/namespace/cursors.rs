@@ -11,10 +11,10 @@ use crate::format::data_records::Present;
 use crate::format::history_records::SnapshotRecord;
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{InodeRecord, NumberRecord};
+use quarry_common::Code;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::cursor::{CursorName, LIFETIME_MAX, SNAPSHOTS_MAX};
-use quarry_common::{Code, Error};
 use quarry_metaserver_store::Family;
 
 /// The cursor to which a snapshot belongs.
@@ -41,7 +41,7 @@ pub(crate) fn admit(
     others: &[(Version, SnapshotRecord)],
 ) -> OpResult<()> {
     acls::check(txn, actor, dir, record, AccessMask::LIST)?;
-    let refuse = |code, text: String| Err(Error::new(code, text).into());
+    let refuse = |code, text: String| Err(OpError::refused(code, text));
     if cursor.uid != actor.caller.uid || cursor.lifetime > LIFETIME_MAX {
         let text = "a cursor must be the caller's own, and expire within 30 days";
         return refuse(Code::NotPermitted, text.to_owned());

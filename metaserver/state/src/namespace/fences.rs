@@ -63,7 +63,7 @@ impl Fences {
 
     fn check(&self, txn: &Txn<'_>, inodes: Vec<InodeId>) -> OpResult<()> {
         if self.enclose(txn.state(), inodes).map_err(OpError::Broken)? {
-            Err(read_only().into())
+            Err(OpError::Refused(read_only()))
         } else {
             Ok(())
         }
@@ -118,7 +118,7 @@ pub(crate) fn enforce(
     }
     let fences = Fences::load(txn.state()).map_err(OpError::Broken)?;
     txn.shard_state.has_mirrors = Some(!fences.0.is_empty());
-    if fences.exempt(caller)? {
+    if fences.exempt(caller).map_err(OpError::Refused)? {
         return run(txn);
     }
     match op {

@@ -8,7 +8,7 @@ use crate::format::records::{InodeRecord, XattrRecord};
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{Op, PLACEMENT_SPREAD, PLACEMENT_XATTR};
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Result};
 use quarry_metaserver_store::{Family, KvRead};
 
 /// The shard of the next subdirectory of `parent`: its own, or under `placement=spread` each shard in turn.
@@ -46,7 +46,7 @@ pub fn check_exists(txn: &Txn<'_>, shard: ShardId) -> OpResult<()> {
     let text = format!(
         "there is no shard {shard}: 'quarry shard list' lists them, 'quarry shard add' adds one"
     );
-    Err(Error::new(Code::Invalid, text).into())
+    Err(OpError::refused(Code::Invalid, text))
 }
 
 /// Rewrites the operation of a client that cannot follow remote entries, so that its directories are not spread.

@@ -20,7 +20,7 @@ use quarry_common::time::Nanos;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::FileKind;
 use quarry_common::wire::meta::quota::{Quota, QuotaChange};
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Result};
 use quarry_metaserver_store::Family;
 
 /// Runs this shard's part of giving `shard` shadows of `ancestors`.
@@ -203,7 +203,7 @@ fn write(txn: &mut Txn<'_>, dir: InodeId, shadow: &InodeRecord) {
 /// The refusal of a step whose plan no longer fits the state. The coordinator then plans again.
 pub(crate) fn outdated() -> OpError {
     let text = "the namespace changed while the transaction across shards was being planned";
-    Error::new(Code::Changed, text).into()
+    OpError::refused(Code::Changed, text)
 }
 
 pub(crate) fn require(still_holds: bool) -> Result<(), OpError> {

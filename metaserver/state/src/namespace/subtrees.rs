@@ -118,7 +118,8 @@ pub(crate) fn check_may_bring(
             &*effective(txn, caller, inode)?,
             record,
             "bring into a superuser's subtree",
-        )?;
+        )
+        .map_err(OpError::Refused)?;
     }
     Ok(())
 }

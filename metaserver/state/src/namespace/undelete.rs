@@ -277,7 +277,7 @@ pub fn expire(txn: &mut Txn<'_>, wanted_len: u64, left: &mut usize) -> OpResult<
 /// Purges the entries with these keys in the list of expiries, unless they were restored or purged meanwhile.
 pub(crate) fn expire_early(txn: &mut Txn<'_>, expiries: &[Vec<u8>]) -> OpResult<()> {
     for expiry in expiries {
-        let (_, key) = keys::parse_expiry(expiry)?;
+        let (_, key) = keys::parse_expiry(expiry).map_err(OpError::Refused)?;
         if txn.get_bytes(Family::System, expiry)?.is_some() && !postpone(txn, key)? {
             release(txn, key)?;
         }

@@ -44,7 +44,7 @@ pub fn keep(
             let name = Name::of(name);
             return Err(Refusal::XattrExists { file, name }.into());
         }
-        (XattrMode::Replace, false) => return Err(no_attribute(record, name).into()),
+        (XattrMode::Replace, false) => return Err(OpError::Refused(no_attribute(record, name))),
         _ => {}
     }
     if !is_there {

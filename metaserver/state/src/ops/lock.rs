@@ -38,15 +38,15 @@ pub fn lock(
     inode: InodeId,
     lock: &Lock,
 ) -> OpResult<OpReply> {
-    check(lock.kind, &(lock.start..lock.end))?;
+    check(lock.kind, &(lock.start..lock.end)).map_err(OpError::Refused)?;
     let record = txn.inode(inode)?;
     let acl = acls::access(txn.state(), inode, &record).map_err(OpError::Broken)?;
     let caller = subtrees::effective(txn, actor.caller, inode)?;
-    access::check_lock(&caller, &record, acl.as_ref())?;
+    access::check_lock(&caller, &record, acl.as_ref()).map_err(OpError::Refused)?;
     let holder = (actor.session, lock.owner);
     let all = locks::held(txn.state(), inode, lock.kind).map_err(OpError::Broken)?;
     if let Some(blocker) = locks::blocker(&all, holder, &lock.held()) {
-        return Err(refused(inode, blocker).into());
+        return Err(OpError::Refused(refused(inode, blocker)));
     }
     locks::change(txn, (inode, lock.kind), &all, holder, |ranges| {
         ranges.lock(lock.held());
@@ -62,7 +62,7 @@ pub fn unlock(
     (kind, owner): (LockKind, LockOwner),
     range: Range<u64>,
 ) -> OpResult<OpReply> {
-    check(kind, &range)?;
+    check(kind, &range).map_err(OpError::Refused)?;
     let all = locks::held(txn.state(), inode, kind).map_err(OpError::Broken)?;
     let holder = (actor.session, owner);
     locks::change(txn, (inode, kind), &all, holder, |ranges| {

@@ -3,7 +3,7 @@
 use crate::engine::audit::{Target, Value};
 use crate::engine::txn::{Actor, Txn};
 use crate::format::access_mask::AccessMask;
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::InodeRecord;
 use crate::format::refusal::{Name, Refusal, Subject};
 use crate::namespace::access::{self, owns};
@@ -16,7 +16,7 @@ use quarry_common::limits::{NAME_LEN_MAX, XATTR_LEN_MAX};
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::object::OWNER_XATTRS;
 use quarry_common::wire::meta::{Caller, FileKind, OpReply, XattrMode};
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Result};
 
 /// Sets an attribute of an inode.
 pub fn set_xattr(
@@ -50,7 +50,7 @@ pub fn set(
         caller: &caller,
         ..*actor
     };
-    if namespace(name)? == Namespace::Acl {
+    if namespace(name).map_err(OpError::Refused)? == Namespace::Acl {
         return acls::set(txn, actor, inode, record, name, value);
     }
     check_may_set(txn, actor, inode, record, name)?;
@@ -77,20 +77,20 @@ pub fn remove_xattr(
         caller: &caller,
         ..*actor
     };
-    let is_acl = namespace(name)? == Namespace::Acl;
+    let is_acl = namespace(name).map_err(OpError::Refused)? == Namespace::Acl;
     if !is_acl {
         check_may_set(txn, actor, inode, &record, name)?
     } else if name == DEFAULT && !record.is_directory() {
         // Only a directory has a default ACL to remove.
         return Ok(OpReply::Nothing);
     } else {
-        acls::check_may_set(actor, &record, name)?
+        acls::check_may_set(actor, &record, name).map_err(OpError::Refused)?
     }
     if !forget(txn, inode, &mut record, name)? {
         return if is_acl {
             Ok(OpReply::Nothing)
         } else {
-            Err(no_attribute(&record, name).into())
+            Err(OpError::Refused(no_attribute(&record, name)))
         };
     }
     if is_acl {
@@ -158,12 +158,12 @@ fn check_may_set(
     let refuse = |refusal: fn(Subject, Name) -> Refusal| {
         Err(refusal(Subject::of(record), Name::of(name)).into())
     };
-    match namespace(name)? {
+    match namespace(name).map_err(OpError::Refused)? {
         Namespace::Trusted | Namespace::Security if !caller.superuser => {
             refuse(|file, name| Refusal::XattrNeedsSuperuser { file, name })
         }
         Namespace::Trusted | Namespace::Security => Ok(()),
-        Namespace::Acl => Ok(acls::check_may_set(actor, record, name)?),
+        Namespace::Acl => acls::check_may_set(actor, record, name).map_err(OpError::Refused),
         Namespace::User
             if name.starts_with(OWNER_XATTRS)
                 && txn.level() >= FeatureLevel::V3
@@ -173,7 +173,7 @@ fn check_may_set(
                 "only the owner may change the attribute '{}'",
                 name.escape_ascii()
             );
-            Err(Error::new(Code::NotPermitted, text).into())
+            Err(OpError::refused(Code::NotPermitted, text))
         }
         Namespace::User => match record.kind {
             FileKind::Directory if record.mode & 0o1000 != 0 && !owns(caller, record) => {

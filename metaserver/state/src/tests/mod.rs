@@ -2,4 +2,5 @@
 
 mod consistency;
 pub(crate) mod determinism;
+mod failed_reads;
 mod layers;

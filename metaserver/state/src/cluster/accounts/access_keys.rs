@@ -13,7 +13,7 @@ use quarry_common::time::Nanos;
 use quarry_common::wire::meta::account::{
     ACCESS_KEY_ID_LEN, ACCESS_KEYS_MAX, AccessKey, KeyLimits, LimitsByKey, SecretKey,
 };
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Result};
 use quarry_metaserver_store::{Family, KvRead, read_all};
 use serde::{Deserialize, Serialize};
 
@@ -70,19 +70,19 @@ pub(super) fn add(txn: &mut Txn<'_>, user: String, id: String) -> OpResult<()> {
     if id.len() != ACCESS_KEY_ID_LEN || !id.bytes().all(is_allowed) {
         let text =
             format!("invalid access key: expected {ACCESS_KEY_ID_LEN} capital letters and digits");
-        return Err(Error::new(Code::Invalid, text).into());
+        return Err(OpError::refused(Code::Invalid, text));
     }
     users::find(txn, &user)?;
     let existing = access_keys(txn.state()).map_err(OpError::Broken)?;
     if existing.iter().any(|record| record.key.id == id) {
         let text = format!("access key {id} already exists");
-        return Err(Error::new(Code::Exists, text).into());
+        return Err(OpError::refused(Code::Exists, text));
     }
     if existing.len() >= ACCESS_KEYS_MAX {
         let text = format!(
             "a cluster is limited to {ACCESS_KEYS_MAX} access keys: remove some with 'quarry user key remove'"
         );
-        return Err(Error::new(Code::TooBig, text).into());
+        return Err(OpError::refused(Code::TooBig, text));
     }
     let created = txn.time();
     let record = AccessKeyRecord {
@@ -108,7 +108,7 @@ pub(super) fn add_limited(
         let text = format!(
             "the prefixes of all access keys are limited to {PREFIXES_LEN_MAX} bytes: remove some with 'quarry user key remove'"
         );
-        return Err(Error::new(Code::TooBig, text).into());
+        return Err(OpError::refused(Code::TooBig, text));
     }
     let key = limits_key(&id);
     add(txn, user, id)?;
@@ -172,7 +172,7 @@ pub(super) fn remove(txn: &mut Txn<'_>, user: &str, id: &str) -> OpResult<()> {
             "user '{user}' has no access key '{}': 'quarry user key list' lists them",
             id.escape_debug()
         );
-        return Err(Error::new(Code::NotFound, text).into());
+        return Err(OpError::refused(Code::NotFound, text));
     }
     delete(txn, id)
 }

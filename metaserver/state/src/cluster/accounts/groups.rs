@@ -9,10 +9,10 @@ use crate::cluster::map_state::users::{self, put_user};
 use crate::engine::callers;
 use crate::engine::txn::Txn;
 use crate::format::op_error::{OpError, OpResult};
+use quarry_common::Code;
 use quarry_common::ids::{Gid, Uid};
 use quarry_common::wire::meta::User;
 use quarry_common::wire::meta::account::{ADMIN_GROUP, GATEWAY_GROUP, Group};
-use quarry_common::{Code, Error};
 
 /// Automatic gids start far above automatic uids, because each user's own group has the number of the uid.
 const FIRST_GID: u32 = 10_000;
@@ -46,12 +46,12 @@ fn kind_of(txn: &Txn<'_>, name: &str) -> OpResult<Kind> {
 }
 
 fn refuse<T>(code: Code, text: String) -> OpResult<T> {
-    Err(Error::new(code, text).into())
+    Err(OpError::refused(code, text))
 }
 
 /// Adds a group. Users that already have the gid become its members.
 pub(super) fn add(txn: &mut Txn<'_>, name: &str, gid: Option<Gid>) -> OpResult<()> {
-    users::check_name_of("group", name)?;
+    users::check_name_of("group", name).map_err(OpError::Refused)?;
     if name.bytes().all(|byte| byte.is_ascii_digit()) {
         let text = format!("invalid group name '{name}': it would be taken for a gid");
         return refuse(Code::Invalid, text);
@@ -109,7 +109,7 @@ pub(super) fn add_members(txn: &mut Txn<'_>, group: &str, names: &[String]) -> O
             Kind::Named(gid) if user.gids.contains(&gid) => {}
             Kind::Named(gid) => user.gids.push(gid),
         }
-        users::check_group_count(&user)?;
+        users::check_group_count(&user).map_err(OpError::Refused)?;
         check_gateway(txn, &user)?;
         put_user(txn, user);
     }

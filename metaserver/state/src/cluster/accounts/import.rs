@@ -11,7 +11,7 @@ use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::User;
 use quarry_common::wire::meta::account::{ADMIN_GROUP, GATEWAY_GROUP, Group};
 use quarry_common::wire::meta::roles::{Imported, USERS_MAX};
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Result};
 use quarry_metaserver_store::{Family, KvRead};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +29,7 @@ pub fn imported(state: &dyn KvRead) -> Result<Imported> {
 
 fn conflict(what: &str, name: &str) -> OpError {
     let text = format!("cannot import {what} '{name}': its name or id belongs to another account");
-    Error::new(Code::Exists, text).into()
+    OpError::refused(Code::Exists, text)
 }
 
 /// An existing user keeps its uid and gets the new groups. No home directories are created.
@@ -43,7 +43,7 @@ pub(super) fn import(txn: &mut Txn<'_>, groups: Vec<Group>, users: Vec<User>) ->
         .unzip();
     names.extend([ADMIN_GROUP, GATEWAY_GROUP].map(str::to_owned));
     for group in groups {
-        check_name_of("group", &group.name)?;
+        check_name_of("group", &group.name).map_err(OpError::Refused)?;
         if !names.insert(group.name.clone()) || !gids.insert(group.gid) {
             return Err(conflict("group", &group.name));
         }
@@ -57,8 +57,8 @@ pub(super) fn import(txn: &mut Txn<'_>, groups: Vec<Group>, users: Vec<User>) ->
         .map(|user| (user.name, (user.uid, user.admin)))
         .collect();
     for user in users {
-        check_name(&user.name)?;
-        check_group_count(&user)?;
+        check_name(&user.name).map_err(OpError::Refused)?;
+        check_group_count(&user).map_err(OpError::Refused)?;
         match known.insert(user.name.clone(), (user.uid, false)) {
             Some(existing) if existing == (user.uid, false) => {}
             None if uids.insert(user.uid) => {
@@ -90,7 +90,7 @@ pub(super) fn import(txn: &mut Txn<'_>, groups: Vec<Group>, users: Vec<User>) ->
     }
     if uids.len().max(gids.len()) > USERS_MAX {
         let text = format!("an import is limited to {USERS_MAX} users and as many groups");
-        return Err(Error::new(Code::TooBig, text).into());
+        return Err(OpError::refused(Code::TooBig, text));
     }
     txn.put(Family::System, KEY.to_vec(), &marks);
     Ok(())

@@ -46,7 +46,7 @@ pub(super) fn check_not_machine(txn: &Txn<'_>, name: &str) -> OpResult<()> {
     let text = format!(
         "machine '{name}' already exists: choose another name, or enrol it again with 'quarry machine token {name}'"
     );
-    Err(Error::new(Code::Exists, text).into())
+    Err(OpError::refused(Code::Exists, text))
 }
 
 /// The error for a token that no machine has.
@@ -70,18 +70,18 @@ fn checked(grant: Grant) -> Result<Grant> {
 }
 
 fn add(txn: &mut Txn<'_>, name: &str, grant: Grant) -> OpResult<()> {
-    check_name_of("machine", name)?;
+    check_name_of("machine", name).map_err(OpError::Refused)?;
     check_not_machine(txn, name)?;
     if let Some(user) = callers::user(txn.state(), name).map_err(OpError::Broken)? {
-        return Err(name_taken(&user).into());
+        return Err(OpError::Refused(name_taken(&user)));
     }
     if machines(txn.state()).map_err(OpError::Broken)?.len() >= MACHINES_MAX {
         let text = format!("a cluster is limited to {MACHINES_MAX} machines");
-        return Err(Error::new(Code::TooBig, text).into());
+        return Err(OpError::refused(Code::TooBig, text));
     }
     let new = Machine {
         name: name.to_owned(),
-        grant: checked(grant)?,
+        grant: checked(grant).map_err(OpError::Refused)?,
         token: None,
         claim: None,
         is_enrolled: false,
@@ -103,17 +103,17 @@ pub(super) fn change(
         (None, _) => {
             let name = name.escape_debug();
             let text = format!("there is no machine '{name}': 'quarry machine list' lists them");
-            return Err(Error::new(Code::NotFound, text).into());
+            return Err(OpError::refused(Code::NotFound, text));
         }
     };
     match change {
         MachineChange::Add(grant) | MachineChange::SetGrant(grant) => {
-            machine.grant = checked(grant)?
+            machine.grant = checked(grant).map_err(OpError::Refused)?
         }
         MachineChange::SetToken(token) => (machine.token, machine.claim) = (Some(token), None),
         MachineChange::Redeem { token, claim } => {
             if machine.token != Some(token) || *machine.claim.get_or_insert(claim) != claim {
-                return Err(unknown_token().into());
+                return Err(OpError::Refused(unknown_token()));
             }
             machine.is_enrolled = true;
         }

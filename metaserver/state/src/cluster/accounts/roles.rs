@@ -10,7 +10,7 @@ use quarry_common::identity::Role;
 use quarry_common::ids::{InodeId, Uid};
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::roles::{ProxyRule, Roles, SUBTREES_MAX, proxy_revocation_id};
-use quarry_common::{Code, Error, Result, codec};
+use quarry_common::{Code, Result, codec};
 use quarry_metaserver_store::{Family, KvRead};
 
 const KEY: &[u8] = b"accounts/roles";
@@ -37,7 +37,7 @@ fn update(txn: &mut Txn<'_>, change: impl FnOnce(&mut Roles)) -> OpResult<()> {
         let text = format!(
             "all roles together are limited to {LEN_MAX} bytes: name groups instead of users"
         );
-        return Err(Error::new(Code::TooBig, text).into());
+        return Err(OpError::refused(Code::TooBig, text));
     }
     if new != old {
         txn.put(Family::System, KEY.to_vec(), &new);
@@ -48,7 +48,7 @@ fn update(txn: &mut Txn<'_>, change: impl FnOnce(&mut Roles)) -> OpResult<()> {
 pub(super) fn set_superuser(txn: &mut Txn<'_>, name: &str, dirs: Vec<InodeId>) -> OpResult<()> {
     if dirs.len() > SUBTREES_MAX {
         let text = format!("a user can be the superuser of at most {SUBTREES_MAX} directories");
-        return Err(Error::new(Code::TooBig, text).into());
+        return Err(OpError::refused(Code::TooBig, text));
     }
     let uid = find(txn, name)?.uid;
     update(txn, |roles| {

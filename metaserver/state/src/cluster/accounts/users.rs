@@ -6,23 +6,23 @@ use crate::engine::txn::Txn;
 use crate::engine::{callers, level};
 use crate::format::keys;
 use crate::format::op_error::{OpError, OpResult};
+use quarry_common::Code;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::User;
 use quarry_common::wire::meta::account::{ADMIN_GROUP, RemovedUser};
-use quarry_common::{Code, Error};
 use quarry_metaserver_store::Family;
 
 /// The user with that name, or `NotFound`.
 pub(super) fn find(txn: &Txn<'_>, name: &str) -> OpResult<User> {
     let user = callers::user(txn.state(), name).map_err(OpError::Broken)?;
-    user.ok_or_else(|| users::unknown(name).into())
+    user.ok_or_else(|| OpError::Refused(users::unknown(name)))
 }
 
 /// Adds a user to the cluster and to named groups. The uid may be that of a removed user.
 pub(super) fn add(txn: &mut Txn<'_>, user: User, groups: &[String]) -> OpResult<()> {
     let existing = callers::user(txn.state(), &user.name).map_err(OpError::Broken)?;
     if let Some(existing) = existing {
-        return Err(users::name_taken(&existing).into());
+        return Err(OpError::Refused(users::name_taken(&existing)));
     }
     records::release_uid(txn, user.uid);
     let names = [user.name.clone()];
@@ -44,7 +44,7 @@ pub(crate) fn claim_uid(txn: &mut Txn<'_>, user: &User) -> OpResult<()> {
                 "uid {} belonged to the removed user '{}' and may still own files: choose another uid for '{}'",
                 user.uid, removed.name, user.name
             );
-            return Err(Error::new(Code::Exists, text).into());
+            return Err(OpError::refused(Code::Exists, text));
         }
         records::release_uid(txn, user.uid);
     }
@@ -64,7 +64,7 @@ pub(super) fn check_revocable(
             "this would revoke your own client file, and only another admin or 'quarry cert issue' on a \
              metaserver can give '{name}' a new one: repeat with --force if you are sure"
         );
-        return Err(Error::new(Code::Busy, text).into());
+        return Err(OpError::refused(Code::Busy, text));
     }
     Ok(())
 }
@@ -78,7 +78,7 @@ pub(super) fn remove(txn: &mut Txn<'_>, by: &str, name: &str) -> OpResult<()> {
     }
     if by == name {
         let text = format!("'{name}' is your own user: ask another admin to remove it");
-        return Err(Error::new(Code::Busy, text).into());
+        return Err(OpError::refused(Code::Busy, text));
     }
     records::set_gateway(txn, name, false);
     roles::forget(txn, uid)?;
@@ -101,5 +101,5 @@ pub(super) fn check_admin_remains(txn: &Txn<'_>) -> OpResult<()> {
     let text = format!(
         "this would leave the cluster without an admin: add another one first with 'quarry group add-member {ADMIN_GROUP} NAME'"
     );
-    Err(Error::new(Code::Busy, text).into())
+    Err(OpError::refused(Code::Busy, text))
 }

@@ -102,14 +102,14 @@ pub fn use_pool(txn: &mut Txn<'_>, id: PoolId) -> OpResult<()> {
     let shard = txn.shard();
     if shard != ShardId::FIRST && !may_grant(txn.state(), shard, pool).map_err(OpError::Broken)? {
         let text = format!("shard {shard} is waiting for shard 0 to open pool {id}: try again");
-        return Err(Error::new(Code::Overloaded, text).into());
+        return Err(OpError::refused(Code::Overloaded, text));
     }
     if pool.in_use {
         return Ok(());
     }
     for pg in 0..pool.pg_count {
         if map_state::row(txn, id, PgId(pg))?.present() < pool.redundancy.min_members() {
-            return Err(too_few(&topology, pool).into());
+            return Err(OpError::Refused(too_few(&topology, pool)));
         }
     }
     map_state::set_in_use(txn, id)
@@ -121,12 +121,15 @@ fn pending_key(index: u32) -> Vec<u8> {
 
 fn outdated() -> OpError {
     let text = "this shard's copy of the cluster map changed while an update was being fetched";
-    Error::new(Code::Changed, text).into()
+    OpError::refused(Code::Changed, text)
 }
 
 fn take_page(txn: &mut Txn<'_>, shard: ShardId, page: Page) -> OpResult<()> {
     if shard == ShardId::FIRST {
-        return Err(Error::new(Code::Invalid, "shard 0 keeps no copy of its own records").into());
+        return Err(OpError::refused(
+            Code::Invalid,
+            "shard 0 keeps no copy of its own records",
+        ));
     }
     // A command of an earlier leader must not take the copy back.
     if stamp(txn.state()).map_err(OpError::Broken)? != page.from {
@@ -176,12 +179,16 @@ fn edit(txn: &mut Txn<'_>, edits: Vec<Edit>) -> OpResult<()> {
     };
     for edit in edits {
         match edit {
-            Edit::Clear(index, prefix) => clear(txn, family(index)?, &prefix)?,
+            Edit::Clear(index, prefix) => {
+                clear(txn, family(index).map_err(OpError::Refused)?, &prefix)?
+            }
             Edit::Put(index, key, value) => {
-                if family(index)? == Family::Map && key == keys::map(MapKey::Topology) {
+                if family(index).map_err(OpError::Refused)? == Family::Map
+                    && key == keys::map(MapKey::Topology)
+                {
                     (txn.topology, txn.wrote_topology) = (None, true);
                 }
-                txn.put_bytes(family(index)?, key, value);
+                txn.put_bytes(family(index).map_err(OpError::Refused)?, key, value);
             }
             Edit::Topology(diff) => {
                 let mut topology = Topology::clone(&*map_state::topology(txn)?);
@@ -219,7 +226,7 @@ fn restore(txn: &mut Txn<'_>, incarnation: u16, version: Version, salt: u64) -> 
     if incarnation <= before.incarnation() {
         let current = before.incarnation();
         let text = format!("incarnation {incarnation} does not follow incarnation {current}");
-        return Err(Error::new(Code::Invalid, text).into());
+        return Err(OpError::refused(Code::Invalid, text));
     }
     txn.go_on(txn.version().max(version));
     recovery::end_sessions(txn)?;

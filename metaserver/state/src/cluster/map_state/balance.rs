@@ -66,7 +66,8 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<Reply> {
             if are_valid(txn, &before, computed_at, &groups).map_err(OpError::Broken)? {
                 computed_at = before.changed_at;
             }
-            let after = with_targets(&before, computed_at, pool, groups)?;
+            let after =
+                with_targets(&before, computed_at, pool, groups).map_err(OpError::Refused)?;
             change_topology(txn, after)?;
         }
     }

@@ -5,7 +5,7 @@ use crate::cluster::accounts;
 use crate::engine::level;
 use crate::engine::txn::Txn;
 use crate::format::keys::SystemKey;
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::reply::Reply;
 use quarry_common::ids::{ClusterId, Epoch, PoolId, ServerId};
 use quarry_common::limits::{CHUNK_LEN_MAX, PG_COUNT_MAX, REPLICAS_MAX};
@@ -27,7 +27,7 @@ pub fn bootstrap(txn: &mut Txn<'_>, begin: Bootstrap) -> OpResult<Reply> {
         return Ok(Reply::Nothing);
     }
     let (id, pool) = begin.pool;
-    check_pool(id, &pool)?;
+    check_pool(id, &pool).map_err(OpError::Refused)?;
     let topology = Topology {
         cluster: begin.cluster,
         metaservers: begin.metaservers.into_iter().collect(),

@@ -7,10 +7,10 @@ use crate::format::op_error::{OpError, OpResult};
 use crate::format::place;
 use crate::format::records::InodeRecord;
 use crate::namespace::{fences, hidden_directories, names, undelete};
+use quarry_common::Code;
 use quarry_common::ids::{Gid, InodeId, ShardId, Uid};
 use quarry_common::wire::meta::FileKind;
 use quarry_common::wire::meta::account::Switch;
-use quarry_common::{Code, Error};
 
 /// The parent of the users' home directories.
 const HOME: &[u8] = b"home";
@@ -48,7 +48,7 @@ pub fn make_home(txn: &mut Txn<'_>, name: &str, uid: Uid, gid: Gid) -> OpResult<
              placement=spread on a new one in shard 0",
             home.shard()
         );
-        return Err(Error::new(Code::NotSupported, text).into());
+        return Err(OpError::refused(Code::NotSupported, text));
     }
     let is_private = accounts::is_on(txn.state(), Switch::PrivateHomes).map_err(OpError::Broken)?;
     let mode = if is_private { 0o700 } else { 0o755 };
@@ -61,7 +61,7 @@ pub fn make_home(txn: &mut Txn<'_>, name: &str, uid: Uid, gid: Gid) -> OpResult<
         let text = format!(
             "/home/{name} exists and belongs to user {owner}: rename it or choose another name"
         );
-        return Err(Error::new(Code::Exists, text).into());
+        return Err(OpError::refused(Code::Exists, text));
     }
     Ok(())
 }
@@ -80,7 +80,7 @@ fn directory(
                 "/home or the user's home directory is not a directory ({}): rename it",
                 found.inode
             );
-            return Err(Error::new(Code::Exists, text).into());
+            return Err(OpError::refused(Code::Exists, text));
         }
         return Ok(found.inode);
     }

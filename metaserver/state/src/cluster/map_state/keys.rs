@@ -86,7 +86,11 @@ pub(super) fn ensure_receipt_key(
 pub(crate) fn next_receipt_key(txn: &Txn<'_>) -> OpResult<KeyNumber> {
     let next = txn.number(SystemKey::NextReceiptKey)?.max(1);
     let used_up = |_| Error::new(Code::ClusterFull, "all receipt key numbers are used up");
-    Ok(KeyNumber(u32::try_from(next).map_err(used_up)?))
+    Ok(KeyNumber(
+        u32::try_from(next)
+            .map_err(used_up)
+            .map_err(OpError::Refused)?,
+    ))
 }
 
 /// Gives a dataserver a new receipt key.
@@ -141,7 +145,7 @@ pub fn add_capability_key(txn: &mut Txn<'_>, key: Key, forget_below: KeyNumber) 
                 "the next capability key must have number {next}, not {}",
                 key.number
             );
-            return Err(Error::new(Code::Invalid, text).into());
+            return Err(OpError::refused(Code::Invalid, text));
         }
         put_capability_key(txn, key.clone());
     }

@@ -175,11 +175,10 @@ pub(crate) fn put_row(txn: &mut Txn<'_>, pool: PoolId, pg: PgId, row: Row) {
 /// Refuses a command that precedes the bootstrap.
 pub fn check_begun(txn: &Txn<'_>) -> OpResult<()> {
     if current_epoch(txn)? == Epoch::ZERO {
-        return Err(Error::new(
+        return Err(OpError::refused(
             Code::Overloaded,
             "the cluster has not been bootstrapped yet: try again",
-        )
-        .into());
+        ));
     }
     Ok(())
 }
@@ -246,7 +245,9 @@ pub fn register(
     secret: [u8; 32],
 ) -> OpResult<Reply> {
     let mut outcomes = register_all(txn, &[(server, registration.clone(), secret)])?;
-    Ok(Reply::Registered(outcomes.remove(0)?))
+    Ok(Reply::Registered(
+        outcomes.remove(0).map_err(OpError::Refused)?,
+    ))
 }
 
 /// Applies `RegisterAll`, in one epoch. A refused registration changes nothing, and does not affect the others.
@@ -290,7 +291,8 @@ fn register_one(
     let next = txn.number(SystemKey::NextDisk)?.max(1);
     let exhausted = || OpError::Broken(Error::bug("the next disk id is out of range"));
     let mut fresh = u32::try_from(next).map_err(|_| exhausted())?;
-    let ids = register::register(topology, &mut fresh, server, registration)?;
+    let ids =
+        register::register(topology, &mut fresh, server, registration).map_err(OpError::Refused)?;
     txn.set_number(SystemKey::NextDisk, u64::from(fresh));
     keys::ensure_receipt_key(txn, server, secret)?;
     Ok(ids)
@@ -312,7 +314,7 @@ pub fn place(
         let text = format!(
             "the placement was computed at map epoch {computed_at}, but the current epoch is {now}: compute it again"
         );
-        Err(Error::new(Code::OldMap, text).into())
+        Err(OpError::refused(Code::OldMap, text))
     };
     let topology = topology(txn)?;
     let oldest = if txn.level() >= FeatureLevel::V4 { topology.changed_at } else { now };
@@ -320,7 +322,11 @@ pub fn place(
         return outdated();
     }
     let missing = || Error::new(Code::Invalid, format!("there is no pool {pool_id}"));
-    let pool = topology.pools.get(&pool_id).ok_or_else(missing)?;
+    let pool = topology
+        .pools
+        .get(&pool_id)
+        .ok_or_else(missing)
+        .map_err(OpError::Refused)?;
     let epoch = now.next();
     let mut changed = BTreeSet::new();
     let mut skipped = 0;
@@ -333,7 +339,8 @@ pub fn place(
             }
             continue;
         }
-        place::check_change(&topology, (pool_id, pool), *pg, &before, members)?;
+        place::check_change(&topology, (pool_id, pool), *pg, &before, members)
+            .map_err(OpError::Refused)?;
         let mut after = place::place_in(pool, &before, members, epoch);
         place::forget_holders(&topology, pool_id, pool, *pg, &mut after, epoch);
         if after != before {

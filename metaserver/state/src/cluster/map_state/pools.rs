@@ -70,8 +70,8 @@ pub fn create(txn: &mut Txn<'_>, create: Create) -> OpResult<Reply> {
         }
         return Ok(Reply::Nothing);
     }
-    check_pool_name(&pool.name)?;
-    check_new(&before, &create)?;
+    check_pool_name(&pool.name).map_err(OpError::Refused)?;
+    check_new(&before, &create).map_err(OpError::Refused)?;
     let record = pool_changes::record(txn.state()).map_err(OpError::Broken)?;
     let last = before
         .pools
@@ -83,10 +83,10 @@ pub fn create(txn: &mut Txn<'_>, create: Create) -> OpResult<Reply> {
             "cannot create pool '{}': all {POOL_ID_MAX} pool ids have been used",
             pool.name
         );
-        return Err(Error::new(Code::TooBig, text).into());
+        return Err(OpError::refused(Code::TooBig, text));
     }
     let id = PoolId(last.0 + 1);
-    check_pool(id, &pool)?;
+    check_pool(id, &pool).map_err(OpError::Refused)?;
     let mut after = Topology::clone(&*before);
     after.pools.insert(id, pool);
     change_topology(txn, after)?;

@@ -81,22 +81,22 @@ pub(crate) fn check_group_count(user: &User) -> Result<()> {
 /// # Errors
 /// `Invalid` for the name or its groups, `Exists` if name, uid or directory are taken.
 pub fn add_user(txn: &mut Txn<'_>, user: User) -> OpResult<Reply> {
-    check_name(&user.name)?;
-    check_group_count(&user)?;
+    check_name(&user.name).map_err(OpError::Refused)?;
+    check_group_count(&user).map_err(OpError::Refused)?;
     let name = &user.name;
     for other in users(txn.state()).map_err(OpError::Broken)? {
         if other == user {
             return Ok(Reply::Nothing);
         }
         if other.name == user.name {
-            return Err(name_taken(&other).into());
+            return Err(OpError::Refused(name_taken(&other)));
         }
         if other.uid == user.uid {
             let text = format!(
                 "uid {} belongs to user '{}': choose another uid for '{name}'",
                 user.uid, other.name
             );
-            return Err(Error::new(Code::Exists, text).into());
+            return Err(OpError::refused(Code::Exists, text));
         }
     }
     accounts::claim_uid(txn, &user)?;

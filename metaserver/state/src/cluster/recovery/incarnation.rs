@@ -108,7 +108,7 @@ pub(super) fn begin(txn: &mut Txn<'_>, restore: Restore) -> OpResult<()> {
             "incarnation {} does not follow incarnation {current}",
             incarnation.number
         );
-        return Err(Error::new(Code::Invalid, text).into());
+        return Err(OpError::refused(Code::Invalid, text));
     }
     txn.go_on(txn.version().max(restore.version));
     end_sessions(txn)?;
@@ -120,7 +120,8 @@ pub(super) fn begin(txn: &mut Txn<'_>, restore: Restore) -> OpResult<()> {
 
     let mut topology = Topology::clone(&*map_state::topology(txn)?);
     let earlier = last_restore(txn.state()).map_err(OpError::Broken)?;
-    let next_disk = DiskId(narrow(txn.number(SystemKey::NextDisk)?.max(1))?);
+    let next_disk =
+        DiskId(narrow(txn.number(SystemKey::NextDisk)?.max(1)).map_err(OpError::Refused)?);
     let out = topology
         .disks
         .iter()
@@ -181,7 +182,7 @@ pub(crate) fn skip_sequences(txn: &mut Txn<'_>, steps: u64, salt: u64) -> OpResu
     ] {
         let next = txn.number(key)? + steps * SEQUENCE_STRIDE + salt % (SEQUENCE_STRIDE / 2);
         if next + SEQUENCE_STRIDE >= 1 << 48 {
-            return Err(used_up().into());
+            return Err(OpError::Refused(used_up()));
         }
         txn.set_number(key, next);
     }
@@ -194,12 +195,15 @@ fn skip_ids(txn: &mut Txn<'_>, record: &mut RestoreRecord, salt: u64) -> OpResul
     let steps = u64::from(number - map_state::current_epoch(txn)?.incarnation());
     skip_sequences(txn, steps, salt)?;
     let next_disk = txn.number(SystemKey::NextDisk)?.max(1) + steps * DISK_STRIDE;
-    record.new_disks_from = DiskId(narrow(next_disk)?);
+    record.new_disks_from = DiskId(narrow(next_disk).map_err(OpError::Refused)?);
     txn.set_number(SystemKey::NextDisk, next_disk);
     // The restore itself may take the unused id.
     let unused = unused_metaserver(txn.state(), number).map_err(OpError::Broken)?;
     txn.set_number(SystemKey::NextMetaserver, u64::from(unused.0) + 1);
-    join::skip_dataservers(txn, narrow(steps * DATASERVER_STRIDE)?)?;
+    join::skip_dataservers(
+        txn,
+        narrow(steps * DATASERVER_STRIDE).map_err(OpError::Refused)?,
+    )?;
     // Dataservers compare this counter with the one that they last saw, to learn of revocations.
     accounts::count_changes(txn, steps * SEQUENCE_STRIDE + salt)
 }
@@ -208,7 +212,8 @@ fn skip_ids(txn: &mut Txn<'_>, record: &mut RestoreRecord, salt: u64) -> OpResul
 /// when it registers.
 fn replace_keys(txn: &mut Txn<'_>, secret: [u8; 32], steps: u64) -> OpResult<()> {
     let newest = rotation::load(txn.state()).map_err(OpError::Broken)?.newest;
-    let number = KeyNumber(narrow(u64::from(newest.0) + steps * KEY_STRIDE)?);
+    let number =
+        KeyNumber(narrow(u64::from(newest.0) + steps * KEY_STRIDE).map_err(OpError::Refused)?);
     let receipts_from = u64::from(secrets::next_receipt_key(txn)?.0) + steps * KEY_STRIDE;
     let all = read_all(txn.state(), Family::Secrets, &[], |key, _| Ok(key.to_vec()));
     for key in all.map_err(OpError::Broken)? {
@@ -220,7 +225,7 @@ fn replace_keys(txn: &mut Txn<'_>, secret: [u8; 32], steps: u64) -> OpResult<()>
         signing: number,
         since: txn.time(),
         newest: number,
-        receipts_from: KeyNumber(narrow(receipts_from)?),
+        receipts_from: KeyNumber(narrow(receipts_from).map_err(OpError::Refused)?),
         requested: false,
         retired: Vec::new(),
     };

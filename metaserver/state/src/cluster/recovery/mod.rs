@@ -187,7 +187,9 @@ fn update(
     change: impl FnOnce(&mut Txn<'_>, &mut RestoreRecord) -> OpResult<()>,
 ) -> OpResult<()> {
     let record = last_restore(txn.state()).map_err(OpError::Broken)?;
-    let mut record = record.ok_or_else(never_restored)?;
+    let mut record = record
+        .ok_or_else(never_restored)
+        .map_err(OpError::Refused)?;
     change(txn, &mut record)?;
     record.put(txn);
     Ok(())

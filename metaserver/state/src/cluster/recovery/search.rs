@@ -8,11 +8,11 @@ use crate::cluster::map_state::{self, register};
 use crate::engine::txn::Txn;
 use crate::format::keys::SystemKey;
 use crate::format::op_error::{OpError, OpResult};
+use quarry_common::Code;
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId, ServerId};
 use quarry_common::map::backfill::{covers, merged};
 use quarry_common::map::{Disk, DiskState, EpochRange, Holder, MemberState, Row, Topology};
 use quarry_common::wire::meta::Registration;
-use quarry_common::{Code, Error};
 
 /// Prepares `topology` for a disk's first registration after a restore. The disk may have been created or restarted
 /// since the copy, so its id and its open number are taken on trust, once.
@@ -66,7 +66,7 @@ pub(super) fn found(
         .filter(|pool| pool.pg_count == pg_count);
     let Some(pool) = pool.filter(|_| topology.disks.contains_key(&disk)) else {
         let text = format!("the report of disk {disk} is for an outdated cluster map");
-        return Err(Error::new(Code::OldMap, text).into());
+        return Err(OpError::refused(Code::OldMap, text));
     };
     // The restored state refers to no chunk.
     if !pool.in_use {

@@ -7,8 +7,8 @@ use crate::format::keys::{self, SystemKey};
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{ExtentRecord, Trim};
 use crate::format::span::Span;
+use quarry_common::Code;
 use quarry_common::ids::{FileOffset, Version};
-use quarry_common::{Code, Error};
 use quarry_metaserver_store::Family;
 use std::ops::ControlFlow;
 
@@ -50,7 +50,7 @@ impl Edit<'_, '_> {
         self.purge_trims(PURGED_AT_ONCE)?;
         if self.file.trims.len() > TRIMS_MAX {
             let text = "the file has too many truncations whose old contents are still being purged: try again";
-            return Err(Error::new(Code::Overloaded, text).into());
+            return Err(OpError::refused(Code::Overloaded, text));
         }
         let key = keys::system(SystemKey::Trimmed(self.inode));
         if self.file.trims.is_empty() {

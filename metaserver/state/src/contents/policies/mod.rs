@@ -18,7 +18,7 @@ use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{InodeRecord, Record};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::wire::meta::convert::{DirectoryPolicy, POLICIES_MAX, RedundancyPolicy};
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Result};
 use quarry_metaserver_store::{Family, KvRead};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -226,7 +226,7 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
                     "{POLICIES_MAX} directories have a redundancy policy, which is the limit: set one on a common \
                      parent, and remove others with redundancy=inherit"
                 );
-                return Err(Error::new(Code::TooBig, text).into());
+                return Err(OpError::refused(Code::TooBig, text));
             }
             record.changed_at = txn.version();
             txn.put(Family::System, POLICIES.to_vec(), &record);
@@ -234,7 +234,7 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
         Change::SetPace(percent) => {
             if percent > 100 {
                 let text = format!("invalid pace {percent}: expected a percentage from 0 to 100");
-                return Err(Error::new(Code::Invalid, text).into());
+                return Err(OpError::refused(Code::Invalid, text));
             }
             let mut record = stored(txn)?;
             record.pace_percent = percent;

@@ -61,24 +61,26 @@ impl Candidate {
             checked => checked.map(|()| true),
         };
         let has_access = may(AccessMask::READ)? && may(AccessMask::CHANGE_NAMES)?;
-        require(has_access, "the user lacks a permission")?;
+        require(has_access, "the user lacks a permission").map_err(OpError::Refused)?;
         let is_squashed = caller.is_confined() && caller.gids.contains(&NOBODY.1);
         let has_other_rights = is_squashed || caller.has_subtrees();
         require(
             !has_other_rights,
             "the client cannot predict the user's rights",
-        )?;
+        )
+        .map_err(OpError::Refused)?;
         // A holder that hangs would delay everyone.
         let is_shared = dir == InodeId::ROOT || record.mode & STICKY != 0;
-        require(!is_shared, "all users share it")?;
-        require(record.entries <= ADOPTED_ENTRIES_MAX, "it is too large")?;
-        require(record.shadowed_by().is_empty(), "it spans shards")?;
+        require(!is_shared, "all users share it").map_err(OpError::Refused)?;
+        require(record.entries <= ADOPTED_ENTRIES_MAX, "it is too large")
+            .map_err(OpError::Refused)?;
+        require(record.shadowed_by().is_empty(), "it spans shards").map_err(OpError::Refused)?;
 
         let (state, prefix) = (txn.state(), keys::inode(dir));
         for family in [Family::Snapshots, Family::Schedules] {
             let found = first_key(state, family, &prefix).map_err(OpError::Broken)?;
             // They prevent its removal, and must not wait for a holder.
-            require(found.is_none(), "it has snapshots or schedules")?;
+            require(found.is_none(), "it has snapshots or schedules").map_err(OpError::Refused)?;
         }
         let (mut xattrs, mut len) = (Vec::new(), 0);
         if record.xattr_names_len > 0 {
@@ -94,9 +96,11 @@ impl Candidate {
         }
         let is_special = |name: &[u8]| SPECIAL_XATTRS.iter().any(|it| name.starts_with(it));
         let are_plain = len <= XATTRS_LEN_MAX && !xattrs.iter().any(|(name, _)| is_special(name));
-        require(are_plain, "it has special or long extended attributes")?;
+        require(are_plain, "it has special or long extended attributes")
+            .map_err(OpError::Refused)?;
         let (path, quota) = delegable_path(txn, dir)?
-            .ok_or_else(|| declined(dir, "it is removed, too deep, or under a policy"))?;
+            .ok_or_else(|| declined(dir, "it is removed, too deep, or under a policy"))
+            .map_err(OpError::Refused)?;
         Ok(Candidate {
             record,
             xattrs,
@@ -140,7 +144,7 @@ pub(super) fn adopt(
     join: &[InodeId],
     count: u32,
 ) -> OpResult<DelegationReply> {
-    check_count(count)?;
+    check_count(count).map_err(OpError::Refused)?;
     let candidate = Candidate::check(txn, actor, dir)?;
     check_unused(txn, dir)?;
     let attr = txn.attr(dir, &candidate.record)?;
@@ -176,14 +180,20 @@ fn check_unused(txn: &Txn<'_>, dir: InodeId) -> OpResult<()> {
     let (table, state) = (&txn.delegations, txn.state());
     let locks = LockSetRecord::of(state, Resource::Inode(dir)).map_err(OpError::Broken)?;
     if table.root_of(dir).or(table.adopter(dir)).is_some() || locks.writer.is_some() {
-        return Err(declined(dir, "it is in use").into());
+        return Err(OpError::Refused(declined(dir, "it is in use")));
     }
     if table.directory_count() >= ALL_DIRECTORIES_MAX {
-        return Err(declined(dir, "too many directories are delegated").into());
+        return Err(OpError::Refused(declined(
+            dir,
+            "too many directories are delegated",
+        )));
     }
     for file in files_in(state, dir).map_err(OpError::Broken)? {
         if file.shard() != dir.shard() || txn.referred_inode(file)?.links != 1 {
-            return Err(declined(dir, "it has hard links, or files of other shards").into());
+            return Err(OpError::Refused(declined(
+                dir,
+                "it has hard links, or files of other shards",
+            )));
         }
     }
     Ok(())
@@ -222,7 +232,10 @@ fn start(
 ) -> OpResult<Records> {
     let dir = candidate.path[0];
     if !has_space(txn, session) {
-        return Err(declined(dir, "there are too many delegations").into());
+        return Err(OpError::Refused(declined(
+            dir,
+            "there are too many delegations",
+        )));
     }
     let allowance = quota::grant_allowance(txn, &candidate.path)?;
     let root = txn.new_inode_ids(dir.slot(), 1 + count)?;
@@ -252,7 +265,7 @@ pub(super) fn charge(txn: &mut Txn<'_>, root: InodeId) -> OpResult<()> {
     {
         let text = "the batch exceeds the part of the quota that its delegation has reserved";
         adoption.left = (adoption.left.less(quota::growth(txn, dir)?))
-            .ok_or_else(|| Error::new(Code::QuotaExceeded, text))?;
+            .ok_or_else(|| OpError::refused(Code::QuotaExceeded, text))?;
         txn.put(Family::System, key, &adoption);
     }
     Ok(())

@@ -5,12 +5,12 @@ use crate::dispatch;
 use crate::engine::delegations::{self, DelegationRecord};
 use crate::engine::txn::{Actor, Txn};
 use crate::format::op_error::{OpError, OpResult};
+use quarry_common::Code;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::LINKS_MAX;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::delegation::{BATCH_STEPS_MAX, Batch, BatchStep, DelegationReply};
 use quarry_common::wire::meta::{Contents, FileKind, Op, Publish};
-use quarry_common::{Code, Error};
 use quarry_metaserver_store::Family;
 
 /// The limit on the records that a batch changes before its last step. A new small file takes about eight.
@@ -52,7 +52,7 @@ pub(super) fn apply(
         result.map_err(|error| in_step(error, done))?;
         if let Some(inode) = unused {
             let text = format!("inode {inode} was not created, because its name exists");
-            return Err(in_step(Error::new(Code::Exists, text).into(), done));
+            return Err(in_step(OpError::refused(Code::Exists, text), done));
         }
     }
     let mut openings = Vec::with_capacity(batch.open.len());
@@ -169,12 +169,12 @@ fn check_inside(txn: &Txn<'_>, root: InodeId, inode: InodeId) -> OpResult<()> {
 }
 
 fn invalid(text: String) -> OpError {
-    Error::new(Code::Invalid, text).into()
+    OpError::refused(Code::Invalid, text)
 }
 
 fn too_big(done: usize) -> OpError {
     let text = format!("only the first {done} steps of the batch fit into one command: split it");
-    Error::new(Code::TooBig, text).into()
+    OpError::refused(Code::TooBig, text)
 }
 
 fn in_step(error: OpError, done: usize) -> OpError {
@@ -183,7 +183,7 @@ fn in_step(error: OpError, done: usize) -> OpError {
         OpError::Refused(error) if error.code == Code::Overloaded && done > 0 => too_big(done),
         OpError::Refused(error) => {
             let text = format!("step {} of the batch: {error}", done + 1);
-            Error::new(error.code, text).into()
+            OpError::refused(error.code, text)
         }
         broken @ OpError::Broken(_) => broken,
     }

@@ -121,7 +121,7 @@ fn make(
     mode: NewMode,
     count: u32,
 ) -> OpResult<DelegationReply> {
-    check_count(count)?;
+    check_count(count).map_err(OpError::Refused)?;
     let OpReply::Attr(attr) = mkdir::mkdir(txn, actor, parent, name, mode)? else {
         return Err(OpError::Broken(Error::bug("mkdir returned no attributes")));
     };
@@ -184,14 +184,14 @@ fn reserve(
     root: InodeId,
     count: u32,
 ) -> OpResult<DelegationReply> {
-    check_count(count)?;
+    check_count(count).map_err(OpError::Refused)?;
     let mut record = held(txn, session, root)?;
     if record.ranges.len() >= DELEGATED_RANGES_MAX {
         let text = format!(
             "the delegation of directory {root} has reached the limit of {DELEGATED_RANGES_MAX} \
              ranges of inode ids: return it"
         );
-        return Err(Error::new(Code::TooBig, text).into());
+        return Err(OpError::refused(Code::TooBig, text));
     }
     let first = txn.new_inode_ids(root.slot(), count)?;
     let range = InodeRange { first, count };
@@ -214,7 +214,7 @@ fn held(txn: &Txn<'_>, session: SessionId, root: InodeId) -> OpResult<Delegation
     let found = txn.get::<DelegationRecord>(Family::System, &delegations::key(root))?;
     let not_held = || {
         let text = format!("session {session} holds no delegation of directory {root}");
-        Error::new(Code::Stale, text).into()
+        OpError::refused(Code::Stale, text)
     };
     let found = found.filter(|record| record.session == session);
     found.ok_or_else(not_held)

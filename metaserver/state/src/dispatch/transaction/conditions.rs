@@ -2,10 +2,10 @@
 
 use super::Run;
 use crate::engine::sharding::recorder;
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::text::quoted;
+use quarry_common::Code;
 use quarry_common::wire::meta::{Condition, Expected, FileKind, FileVersion};
-use quarry_common::{Code, Error};
 
 impl Run<'_, '_> {
     /// `Changed` if the condition is false. It reveals no more than `stat` does, and needs the same permissions.
@@ -31,6 +31,9 @@ impl Run<'_, '_> {
                 format!("has changed: its version is {}", FileVersion::of(&found))
             }
         };
-        Err(Error::new(Code::Changed, format!("'{}' {why}", quoted(path))).into())
+        Err(OpError::refused(
+            Code::Changed,
+            format!("'{}' {why}", quoted(path)),
+        ))
     }
 }

@@ -5,7 +5,7 @@ use crate::contents::extents::Edit;
 use crate::engine::audit::{Target, Value};
 use crate::engine::sharding::recorder;
 use crate::format::access_mask::AccessMask;
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{ExtentSource, InodeRecord};
 use crate::format::span::Span;
 use crate::format::step::Update;
@@ -33,7 +33,7 @@ impl Run<'_, '_> {
         let before = contents::readable(self.txn, self.actor, View::Live, inode)?;
         // As with open(2), the mode also binds the owner.
         acls::check(self.txn, self.actor, inode, &before, AccessMask::WRITE)?;
-        let old = counter::decode(&self.read_inline(inode, &before)?)?;
+        let old = counter::decode(&self.read_inline(inode, &before)?).map_err(OpError::Refused)?;
         let new = old.checked_add(amount).ok_or_else(|| {
             let text = format!(
                 "the counter would overflow: {old} plus {amount} is outside the range from {} to {}",
@@ -41,7 +41,7 @@ impl Run<'_, '_> {
                 i64::MAX
             );
             Error::new(Code::OutOfRange, text)
-        })?;
+        }).map_err(OpError::Refused)?;
 
         let bytes = counter::encode(new);
         let (start, end) = (0, bytes.len() as u64);
@@ -62,7 +62,7 @@ impl Run<'_, '_> {
 
     fn read_inline(&mut self, inode: InodeId, file: &InodeRecord) -> OpResult<Vec<u8>> {
         if file.size > counter::LEN_MAX {
-            return Err(counter::not_a_counter().into());
+            return Err(OpError::Refused(counter::not_a_counter()));
         }
         let (start, end) = (0, file.size);
         let mut contents = vec![0; end as usize];
@@ -77,7 +77,7 @@ impl Run<'_, '_> {
             let ExtentSource::Inline(bytes) = extent.source else {
                 let text =
                     "the counter is stored on dataservers, where the metaserver cannot read it";
-                return Err(Error::new(Code::NotSupported, text).into());
+                return Err(OpError::refused(Code::NotSupported, text));
             };
             let places = contents.iter_mut().skip(offset as usize);
             places.zip(bytes).for_each(|(place, byte)| *place = byte);

@@ -8,7 +8,7 @@ use crate::format::text::quoted;
 use crate::read::PathEnd;
 use quarry_common::wire::meta::direct::{Change, DirectOp, keeping_set_group_id, parent_mode};
 use quarry_common::wire::meta::{FileKind, LeaseOp, NewMode, Op, OpReply, Resolved};
-use quarry_common::{Code, Error, byte_path};
+use quarry_common::{Code, byte_path};
 
 /// Resolves the path and runs the change as ordinary operations, which check the permissions.
 pub fn run_direct(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &DirectOp) -> OpResult<OpReply> {
@@ -61,7 +61,7 @@ pub fn run_direct(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &DirectOp) -> OpResu
 }
 
 fn refusal(code: Code, path: &[u8], why: &str) -> OpError {
-    Error::new(code, format!("'{}' {why}", quoted(path))).into()
+    OpError::refused(code, format!("'{}' {why}", quoted(path)))
 }
 
 fn directory_of(path: &[u8]) -> &[u8] {

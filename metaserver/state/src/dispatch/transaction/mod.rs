@@ -54,7 +54,7 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, transaction: &Transaction) -> O
             "a transaction is limited to {TRANSACTION_STEPS_MAX} changes and as many \
              preconditions: split it"
         );
-        return Err(Error::new(Code::TooBig, text).into());
+        return Err(OpError::refused(Code::TooBig, text));
     }
     let mark = txn.mark();
     let mut run = Run::new(txn, actor);
@@ -70,7 +70,9 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, transaction: &Transaction) -> O
             Ok(Outcome::Committed { version, counters })
         }
         // The client repeats such a request, so it must not get a cached reply.
-        Err((_, OpError::Refused(error))) if error.code == Code::Overloaded => Err(error.into()),
+        Err((_, OpError::Refused(error))) if error.code == Code::Overloaded => {
+            Err(OpError::Refused(error))
+        }
         Err((at, OpError::Refused(error))) => {
             let error = Error::new(error.code, stored_text(&error, txn.level()));
             Ok(Outcome::Aborted { at, error })
@@ -121,7 +123,7 @@ impl<'r, 't> Run<'r, 't> {
         let text = format!(
             "the transaction examines more than {EXAMINED_MAX} directories and links: split it"
         );
-        Err(Error::new(Code::TooBig, text).into())
+        Err(OpError::refused(Code::TooBig, text))
     }
 
     /// Accounts for entries that a step creates or removes beyond the one that it names.
@@ -133,7 +135,7 @@ impl<'r, 't> Run<'r, 't> {
                  transaction: move a larger tree aside in the transaction, and remove it afterwards"
             );
             Error::new(Code::TooBig, text)
-        })?;
+        }).map_err(OpError::Refused)?;
         Ok(())
     }
 }

@@ -6,7 +6,7 @@ use crate::format::text::quoted;
 use crate::read;
 use bytes::Bytes;
 use quarry_common::wire::meta::{Attr, Caller, Destination, FileKind, Resolved};
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Result};
 use quarry_metaserver_store::{Family, KvRead, Visit};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -71,7 +71,7 @@ pub(super) fn if_present<T>(result: OpResult<T>) -> OpResult<Option<T>> {
 /// The error for a path whose last name does not exist.
 pub(super) fn not_found(path: &[u8]) -> OpError {
     let text = format!("'{}': no such file or directory", quoted(path));
-    Error::new(Code::NotFound, text).into()
+    OpError::refused(Code::NotFound, text)
 }
 
 /// Refuses a path that ends in a slash as the name of something that is not a directory.
@@ -83,14 +83,14 @@ pub(super) fn check_no_slash(path: &[u8]) -> OpResult<()> {
         "'{}' is not a directory: create it first, or remove the final '/'",
         quoted(path)
     );
-    Err(Error::new(Code::NotDirectory, text).into())
+    Err(OpError::refused(Code::NotDirectory, text))
 }
 
 /// Refuses the root directory as an entry to change.
 pub(super) fn check_not_root(path: &[u8]) -> OpResult<()> {
     if !path.is_empty() && path.iter().all(|byte| *byte == b'/') {
         let text = "'/' cannot be created, replaced, moved or removed";
-        return Err(Error::new(Code::Invalid, text).into());
+        return Err(OpError::refused(Code::Invalid, text));
     }
     Ok(())
 }
@@ -100,7 +100,7 @@ impl Run<'_, '_> {
         self.check_effort()?;
         if !path.starts_with(b"/") {
             let text = format!("'{}': the path must start with '/'", quoted(path));
-            return Err(Error::new(Code::Invalid, text).into());
+            return Err(OpError::refused(Code::Invalid, text));
         }
         self.metered(|state, caller| read::resolve(state, caller, path, end))
     }
@@ -122,7 +122,7 @@ impl Run<'_, '_> {
             _ if has_failed => OpError::Broken(error),
             // A dry run sees the inodes of all shards, so an inode that it cannot find no longer exists.
             Code::CrossDevice if self.txn.is_planning() => {
-                Error::new(Code::Stale, format!("{error}, and no longer exists")).into()
+                OpError::refused(Code::Stale, format!("{error}, and no longer exists"))
             }
             Code::CrossDevice => self.txn.needs_transaction(),
             code if REFUSALS.contains(&code) => OpError::Refused(error),

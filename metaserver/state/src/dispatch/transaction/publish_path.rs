@@ -2,16 +2,16 @@
 
 use super::Run;
 use crate::engine::txn::{Actor, Txn};
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
+use quarry_common::Code;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Op, OpReply, Publish};
-use quarry_common::{Code, Error};
 
 /// Resolves the name of `file` as a transaction resolves the destination of a write, and publishes it there.
 pub fn publish_path(txn: &mut Txn<'_>, actor: &Actor<'_>, file: &Publish) -> OpResult<OpReply> {
     if file.parent != InodeId::ROOT {
         let text = "the parent of a file that is published by path must be the root directory";
-        return Err(Error::new(Code::Invalid, text).into());
+        return Err(OpError::refused(Code::Invalid, text));
     }
     run_at_path(txn, actor, &file.name, |parent, name| {
         Op::Publish(Publish {

@@ -5,13 +5,13 @@ use super::paths::{if_present, not_found};
 use crate::engine::sharding::recorder;
 use crate::format::access_mask::AccessMask;
 use crate::format::keys;
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::DentryRecord;
 use crate::format::text::quoted;
 use crate::namespace::acls;
+use quarry_common::Code;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{FileKind, Op, Removal, Resolved};
-use quarry_common::{Code, Error};
 use quarry_metaserver_store::{Family, after_prefix};
 use std::ops::ControlFlow;
 
@@ -51,7 +51,7 @@ impl Run<'_, '_> {
         match (what, entry.kind) {
             (Removal::File, FileKind::Directory) => {
                 let text = format!("'{}' is a directory: use 'rm -r' or 'rmdir'", quoted(path));
-                Err(Error::new(Code::IsDirectory, text).into())
+                Err(OpError::refused(Code::IsDirectory, text))
             }
             (Removal::EmptyDirectory, _) => self.rmdir(entry.parent, &entry.name),
             (Removal::Tree, _) => self.remove_tree(entry),

@@ -3,18 +3,18 @@
 use super::Run;
 use super::paths::{check_no_slash, not_found};
 use crate::engine::sharding::recorder;
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::step::Update;
 use crate::format::text::quoted;
 use crate::ops::entries::make;
 use crate::sessions::session;
+use quarry_common::Code;
 use quarry_common::ids::{FileOffset, Gid, InodeId};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{
     Contents, Destination, FileKind, NewExtent, NewMode, Op, Publish, RenameMode, Resolved, Source,
     Staged, Step,
 };
-use quarry_common::{Code, Error};
 
 fn inline(bytes: &[u8]) -> Contents {
     let size = bytes.len() as u64;
@@ -123,7 +123,7 @@ impl Run<'_, '_> {
         if !session::holds(self.txn, holder, inode)? {
             let text = "the uploaded data was discarded when its session ended: run the \
                         transaction again";
-            return Err(Error::new(Code::SessionLost, text).into());
+            return Err(OpError::refused(Code::SessionLost, text));
         }
         let (record, parent) = (self.txn.inode(inode)?, self.txn.directory(parent)?);
         let new = make::bare_inode(self.txn, self.actor, &parent, FileKind::File, 0);
@@ -161,7 +161,7 @@ impl Run<'_, '_> {
                 Some(found) if found.kind == FileKind::Directory => {}
                 Some(_) => {
                     let text = format!("'{}' exists and is not a directory", quoted(part));
-                    return Err(Error::new(Code::NotDirectory, text).into());
+                    return Err(OpError::refused(Code::NotDirectory, text));
                 }
                 None => {
                     self.take_entries(1)?;
@@ -198,7 +198,7 @@ impl Run<'_, '_> {
                 quoted(from),
                 quoted(path)
             );
-            return Err(Error::new(Code::Invalid, text).into());
+            return Err(OpError::refused(Code::Invalid, text));
         }
         let rename = Op::Rename {
             from: source.parent.inode,

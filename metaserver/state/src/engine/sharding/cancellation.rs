@@ -135,7 +135,9 @@ impl Cancellations {
 pub fn apply(txn: &mut Txn<'_>, step: Step) -> OpResult<()> {
     let mut table = shard_table::table(txn.state()).map_err(OpError::Broken)?;
     let mut cancellations = Cancellations::load(txn.state()).map_err(OpError::Broken)?;
-    cancellations.update(&mut table, step)?;
+    cancellations
+        .update(&mut table, step)
+        .map_err(OpError::Refused)?;
     txn.put(Family::System, shard_table::KEY.to_vec(), &table);
     txn.put(Family::System, KEY.to_vec(), &cancellations);
     Ok(())

@@ -9,7 +9,7 @@ use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::InodeRecord;
 use crate::format::shard_set::ShardSet;
 use quarry_common::ids::{InodeId, ShardId};
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Result};
 use quarry_metaserver_store::{Family, KvRead};
 
 /// Stops the command, because it is about to involve another shard.
@@ -52,7 +52,7 @@ pub fn check_may_share(txn: &Txn<'_>, from: InodeId, to: InodeId) -> OpResult<()
     let text = format!(
         "a file in shard {target} cannot share the data of a file in shard {source}: copy it instead"
     );
-    Err(Error::new(Code::CrossDevice, text).into())
+    Err(OpError::refused(Code::CrossDevice, text))
 }
 
 /// The other shards that shadow a directory of this shard. Empty if there is no such directory.

@@ -77,8 +77,9 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
     let mut table = table(txn.state()).map_err(OpError::Broken)?;
     Cancellations::load(txn.state())
         .map_err(OpError::Broken)?
-        .check(&change)?;
-    update(&mut table, change)?;
+        .check(&change)
+        .map_err(OpError::Refused)?;
+    update(&mut table, change).map_err(OpError::Refused)?;
     txn.put(Family::System, KEY.to_vec(), &table);
     Ok(())
 }

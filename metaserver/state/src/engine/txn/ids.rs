@@ -2,10 +2,10 @@
 
 use super::Txn;
 use crate::format::keys::SystemKey;
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::refusal::Refusal;
+use quarry_common::Code;
 use quarry_common::ids::{ChunkId, InodeId, Slot};
-use quarry_common::{Code, Error};
 
 /// The first inode sequence number that is allocated. Lower ones are reserved for the root and other special
 /// directories.
@@ -19,7 +19,7 @@ impl Txn<'_> {
     pub(crate) fn reserve_inode_ids(&mut self, count: u32) -> OpResult<InodeId> {
         if !(1..=RESERVED_MAX).contains(&count) {
             let text = format!("invalid number of inode ids {count}: expected 1 to {RESERVED_MAX}");
-            return Err(Error::new(Code::Invalid, text).into());
+            return Err(OpError::refused(Code::Invalid, text));
         }
         self.new_inode_ids(self.shard().slot(), count)
     }

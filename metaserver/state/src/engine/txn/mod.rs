@@ -455,7 +455,9 @@ impl<'a> Txn<'a> {
                 }
             }
         };
-        Ok(result.map_err(OpError::Broken)?.map_err(Error::from)?)
+        result
+            .map_err(OpError::Broken)?
+            .map_err(|many| OpError::Refused(many.into()))
     }
 
     /// Like [`unchanged_since`], within the command's scan budget. Fails with `TooBig` if that is exceeded.
@@ -468,7 +470,9 @@ impl<'a> Txn<'a> {
     ) -> OpResult<bool> {
         let budget = &mut self.budget;
         let result = unchanged_since(&self.state, inode, file, span, version, budget);
-        Ok(result.map_err(OpError::Broken)?.map_err(Error::from)?)
+        result
+            .map_err(OpError::Broken)?
+            .map_err(|many| OpError::Refused(many.into()))
     }
 
     /// Counts hard links or ancestor directories that were examined to find an inode's snapshots or depth, or to check
@@ -563,11 +567,11 @@ impl<'a> Txn<'a> {
     /// Reads an inode that a request names. Fails with `Stale` if it is missing, partly purged or a hidden directory.
     pub fn inode(&self, inode: InodeId) -> OpResult<InodeRecord> {
         if hidden::is_hidden(inode) {
-            return Err(stale(inode).into());
+            return Err(OpError::Refused(stale(inode)));
         }
         let found = self.find_inode(inode)?;
         let found = found.filter(|record| !record.flags.has(Flags::PURGED));
-        Ok(found.ok_or_else(|| stale(inode))?)
+        found.ok_or_else(|| stale(inode)).map_err(OpError::Refused)
     }
 
     /// An inode, if it exists. One of another shard [needs a transaction](Txn::needs_transaction).

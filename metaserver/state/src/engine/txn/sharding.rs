@@ -74,7 +74,7 @@ impl Txn<'_> {
     /// rolled back and answered with [`Reply::NeedsTransaction`](crate::format::reply::Reply::NeedsTransaction).
     pub fn needs_transaction(&self) -> OpError {
         self.crosses_border.set(true);
-        Error::new(Code::CrossDevice, "the operation involves another shard").into()
+        OpError::refused(Code::CrossDevice, "the operation involves another shard")
     }
 
     /// Calls `run`, and rolls it back if it [needs a transaction](Txn::needs_transaction).

@@ -6,7 +6,7 @@ use crate::engine::usage::UsageChange;
 use crate::format::data_records::Present;
 use crate::format::hidden::is_kept;
 use crate::format::keys::{self, SystemKey};
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::place::Place;
 use crate::format::records::{DentryRecord, InodeRecord};
 use crate::format::removed_record::RemovedRecord;
@@ -94,7 +94,10 @@ pub(super) fn move_removed(
     removed: &RemovedRecord,
     dir: InodeId,
 ) -> OpResult<Vec<u8>> {
-    let ((from, former, at), inode) = (keys::parse_removed(old)?, removed.inode);
+    let ((from, former, at), inode) = (
+        keys::parse_removed(old).map_err(OpError::Broken)?,
+        removed.inode,
+    );
     let key = |attempt| keys::removed(dir, &name_for(inode, former, attempt), at);
     let mut attempt = 0;
     while txn.get_bytes(Family::Removed, &key(attempt))?.is_some() {

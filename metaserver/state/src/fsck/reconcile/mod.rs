@@ -15,6 +15,7 @@ mod transactions;
 use crate::cluster::recovery::last_restore;
 use crate::engine::level;
 use crate::engine::txn::load;
+use crate::format::op_error::OpError;
 use crate::format::records::Record;
 use crate::namespace::quota;
 use crate::ops::gateway::leases;
@@ -66,7 +67,9 @@ pub fn reconcile(shards: &[&dyn Kv], restored_at: Nanos) -> Result<()> {
             // Shard 0 may end before an upgrade that the others have copied from it.
             level::raise(txn, highest)?;
             // Shares from different moments can add up to more than their limit.
-            for dir in quota::indexed_after(txn.state(), InodeId(0), usize::MAX)? {
+            for dir in quota::indexed_after(txn.state(), InodeId(0), usize::MAX)
+                .map_err(OpError::Broken)?
+            {
                 quota::revoke_shares(txn, dir);
             }
             if shard == ShardId::FIRST {

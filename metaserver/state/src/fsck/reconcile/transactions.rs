@@ -2,6 +2,7 @@
 
 use super::states::States;
 use crate::engine::sharding::commit_records::{self, HorizonRecord, horizon_key, txn_key};
+use crate::format::op_error::OpError;
 use crate::format::records::NumberRecord;
 use crate::protocol::{Horizon, Outcome, State};
 use crate::shards::prepared;
@@ -36,12 +37,14 @@ pub(super) fn finish(states: &mut States<'_>) -> Result<()> {
     for shard in states.started() {
         for id in prepared::all(states.of(shard))? {
             states.edit(shard, |txn| match committed.get(&id) {
-                Some(version) => Ok(prepared::commit(txn, id, *version).map(drop)?),
-                None => Ok(prepared::abort(txn, id)?),
+                Some(version) => prepared::commit(txn, id, *version)
+                    .map(drop)
+                    .map_err(OpError::Broken),
+                None => prepared::abort(txn, id).map_err(OpError::Broken),
             })?;
         }
         states.edit(shard, |txn| {
-            for (id, _) in commit_records::unforgotten(txn.state())? {
+            for (id, _) in commit_records::unforgotten(txn.state()).map_err(OpError::Broken)? {
                 txn.delete(Family::System, txn_key(id));
             }
             for (&coordinator, &number) in &unused {

@@ -60,7 +60,7 @@ pub fn check(
 ) -> OpResult<()> {
     let acl = access(txn.state(), inode, record).map_err(OpError::Broken)?;
     let caller = subtrees::effective(txn, actor.caller, inode)?;
-    Ok(access::check(&caller, record, acl.as_ref(), want)?)
+    access::check(&caller, record, acl.as_ref(), want).map_err(OpError::Refused)
 }
 
 /// Checks that the inode can have this ACL, and that the actor may change it.
@@ -93,7 +93,7 @@ pub fn set(
         // Only a directory has a default ACL to remove.
         return Ok(());
     }
-    check_may_set(actor, record, name)?;
+    check_may_set(actor, record, name).map_err(OpError::Refused)?;
     if let Some(acl) = acl.as_ref().filter(|_| name == ACCESS) {
         record.mode = ownership(record).mode_with_acl(actor.caller, acl);
     }

@@ -14,11 +14,11 @@ use crate::format::records::{InodeRecord, NameRecord};
 use crate::format::refusal::{Refusal, Subject};
 use crate::format::{hidden, keys};
 use crate::namespace::{cursors, quota, retired_directories, subtrees, undelete};
+use quarry_common::Code;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::LINKS_MAX;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::FileKind;
-use quarry_common::{Code, Error};
 use quarry_metaserver_store::Family;
 
 /// Gives an inode its first name or another one.
@@ -80,7 +80,7 @@ pub fn remove(
         && txn.snapshots()?.of(inode).is_some()
         && let count @ 1.. = cursors::remove_with(txn, inode, name)?.len()
     {
-        return Err(history::has_snapshots(name, count).into());
+        return Err(OpError::Refused(history::has_snapshots(name, count)));
     }
     let linked_at = linked_at(txn, inode, record, from)?;
     history::leave(txn, parent, linked_at, record)?;
@@ -188,7 +188,7 @@ fn links_across_shards(inode: InodeId, record: &InodeRecord) -> OpError {
         "{file} is stored in shard {shard}, and can have several names only in directories of that \
          shard: copy it instead"
     );
-    Error::new(Code::CrossDevice, text).into()
+    OpError::refused(Code::CrossDevice, text)
 }
 
 /// When an inode came into a directory by one of its names.

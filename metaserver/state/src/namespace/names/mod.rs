@@ -75,7 +75,7 @@ pub fn look_up(
     parent: InodeId,
     name: &[u8],
 ) -> OpResult<(InodeRecord, Option<DentryRecord>)> {
-    check_name(name)?;
+    check_name(name).map_err(OpError::Refused)?;
     let record = txn.directory(parent)?;
     acls::check(txn, actor, parent, &record, AccessMask::SEARCH)?;
     let dentry = txn.dentry(parent, name)?;
@@ -119,7 +119,7 @@ pub fn check_may_remove(
 ) -> OpResult<()> {
     acls::check(txn, actor, parent, record, AccessMask::CHANGE_NAMES)?;
     let caller = subtrees::effective(txn, actor.caller, parent)?;
-    Ok(access::check_sticky(&caller, record, victim)?)
+    access::check_sticky(&caller, record, victim).map_err(OpError::Refused)
 }
 
 /// Gives an inode its first name or another one, as [`links::add`] describes.

@@ -12,10 +12,10 @@ use crate::format::refusal::Subject;
 use crate::format::reply::Reply;
 use crate::format::step::Step;
 use crate::format::text::quoted;
+use quarry_common::Code;
 use quarry_common::ids::InodeId;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::quota::Quota;
-use quarry_common::{Code, Error};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
@@ -75,7 +75,7 @@ pub(crate) fn deferral(txn: &mut Txn<'_>) -> Reply {
 pub(crate) fn check_part(txn: &mut Txn<'_>, steps: &[Step]) -> OpResult<()> {
     let too_small = |dir: InodeId, unit: Unit| -> OpResult<()> {
         let text = format!("the quota of directory {dir} must be divided among its shards again");
-        Err(Error::new(unit.code(), text).into())
+        Err(OpError::refused(unit.code(), text))
     };
     if let Some(demand) = shortages(txn)?.first() {
         return too_small(demand.dir, demand.unit);
@@ -129,7 +129,7 @@ fn shortages(txn: &mut Txn<'_>) -> OpResult<Vec<Demand>> {
             let demand = directory.demand(txn, dir, unit, true)?;
             if !directory.is_divided {
                 let used = unit.used(usage::stored(txn, dir)?);
-                return Err(demand.refusal(limit, used, demand.added).into());
+                return Err(OpError::Refused(demand.refusal(limit, used, demand.added)));
             }
             shortages.push(demand);
         }
@@ -270,5 +270,5 @@ pub(crate) fn check_link(txn: &Txn<'_>, file: &InodeRecord, parent: InodeId) -> 
         Subject::of(file),
         name_of(txn, nearest)?
     );
-    Err(Error::new(Code::CrossDevice, text).into())
+    Err(OpError::refused(Code::CrossDevice, text))
 }

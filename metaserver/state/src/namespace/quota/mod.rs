@@ -22,12 +22,12 @@ pub(crate) use shares::revoke as revoke_shares;
 
 use crate::engine::audit::{Target, Value};
 use crate::engine::txn::{Actor, Txn};
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::refusal::Subject;
 use crate::namespace::subtrees;
+use quarry_common::Code;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::quota::QuotaChange;
-use quarry_common::{Code, Error};
 
 /// Changes the quota of a directory of this shard. Only a superuser may.
 pub(crate) fn set(
@@ -40,7 +40,7 @@ pub(crate) fn set(
     if !subtrees::effective(txn, actor.caller, dir)?.superuser {
         let dir = Subject::of(&record);
         let text = format!("only an administrator can change the quota of {dir}");
-        return Err(Error::new(Code::NotPermitted, text).into());
+        return Err(OpError::refused(Code::NotPermitted, text));
     }
     let quota = record.quota().changed(change);
     store(txn, dir, &mut record, quota);

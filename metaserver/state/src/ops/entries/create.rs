@@ -2,7 +2,7 @@
 
 use super::make;
 use crate::engine::txn::{Actor, Txn};
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::refusal::{Name, Refusal};
 use crate::namespace::names;
 use quarry_common::ids::InodeId;
@@ -33,7 +33,7 @@ pub fn create(
             );
             Ok(opened(actor, made?))
         }
-        Some(_) if exclusive => Err(names::exists(&parent_record, name).into()),
+        Some(_) if exclusive => Err(OpError::Refused(names::exists(&parent_record, name))),
         Some(found) if found.kind == FileKind::Directory => {
             let name = Name::of(name);
             Err(Refusal::CreateOverDirectory { name }.into())

@@ -10,11 +10,11 @@ use crate::format::records::InodeRecord;
 use crate::format::refusal::{Refusal, Subject};
 use crate::namespace::subtrees;
 use crate::namespace::{access, acls, depth, names};
+use quarry_common::Code;
 use quarry_common::ids::InodeId;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::OpReply;
 use quarry_common::wire::meta::account::Switch;
-use quarry_common::{Code, Error};
 use quarry_metaserver_store::Family;
 
 /// Adds a name to a file. Only the owning session can link an unnamed file, and an orphan cannot be linked.
@@ -28,7 +28,7 @@ pub fn link(
     let mut record = txn.inode(inode)?;
     let (mut parent_record, dentry) = names::look_up(txn, actor, parent, name)?;
     if dentry.is_some() {
-        return Err(names::exists(&parent_record, name).into());
+        return Err(OpError::Refused(names::exists(&parent_record, name)));
     }
     names::check_may_add(txn, actor, parent, &parent_record)?;
     depth::check(txn, parent, 0)?;
@@ -80,7 +80,7 @@ fn check_protected(
         access::shown(record),
         record.uid
     );
-    Err(Error::new(Code::NotPermitted, text).into())
+    Err(OpError::refused(Code::NotPermitted, text))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use crate::engine::audit::{Target, Value};
 use crate::engine::sharding::crossing;
 use crate::engine::txn::{Actor, Txn};
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::place::Place;
 use crate::format::records::InodeRecord;
 use crate::namespace::access::ownership;
@@ -75,7 +75,7 @@ pub fn make(
 ) -> OpResult<OpReply> {
     let (parent_record, dentry) = names::look_up(txn, actor, parent, name)?;
     if dentry.is_some() {
-        return Err(names::exists(&parent_record, name).into());
+        return Err(OpError::Refused(names::exists(&parent_record, name)));
     }
     make_in(
         txn,

@@ -2,7 +2,7 @@
 
 use super::make::{self, NewInode};
 use crate::engine::txn::{Actor, Txn};
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::place::Place;
 use crate::namespace::{names, placement};
 use quarry_common::ids::{InodeId, ShardId};
@@ -43,7 +43,7 @@ fn make_directory(
 ) -> OpResult<OpReply> {
     let (parent_record, dentry) = names::look_up(txn, actor, at.parent, at.name)?;
     if dentry.is_some() {
-        return Err(names::exists(&parent_record, at.name).into());
+        return Err(OpError::Refused(names::exists(&parent_record, at.name)));
     }
     let shard = match shard {
         Some(shard) => shard,

@@ -6,18 +6,18 @@ use crate::engine::sharding::crossing;
 use crate::engine::txn::{Actor, Txn};
 use crate::engine::usage;
 use crate::format::hidden::{hidden_directory, kept_directory};
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::place::Place;
 use crate::format::records::InodeRecord;
 use crate::format::refusal::{Name, Refusal};
 use crate::namespace::subtrees;
 use crate::namespace::{names, spanning_trees, undelete};
 use crate::ops::history::snapshot;
+use quarry_common::Code;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::time::Nanos;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::OpReply;
-use quarry_common::{Code, Error};
 
 /// Moves a tree to a hidden directory, where it is purged in bounded steps after its undelete period. The permissions
 /// inside it are not checked, so only superusers may do this. With `snapshots`, the snapshots inside it are deleted.
@@ -36,15 +36,17 @@ pub fn remove_tree(
         let name = Name::of(name);
         return Err(Refusal::RemoveTreeNeedsSuperuser { name }.into());
     }
-    let dentry = dentry.ok_or_else(|| names::not_found(&parent_record, name))?;
+    let dentry = dentry
+        .ok_or_else(|| names::not_found(&parent_record, name))
+        .map_err(OpError::Refused)?;
     let mut record = txn.referred_inode(dentry.inode)?;
-    check_directory(&record)?;
+    check_directory(&record).map_err(OpError::Refused)?;
     if !record.shadowed_by().is_empty() && txn.level() < FeatureLevel::V4 {
         let text = format!(
             "'{}' spans several shards and cannot be removed in one step: remove its entries first",
             Name::of(name)
         );
-        return Err(Error::new(Code::NotSupported, text).into());
+        return Err(OpError::refused(Code::NotSupported, text));
     }
     crossing::check_unshadowed(txn, &record)?;
     let from = Place { parent, name };

@@ -4,7 +4,7 @@ use super::rmdir::{check_directory, check_empty};
 use crate::engine::audit::{Target, Value};
 use crate::engine::txn::{Actor, Txn};
 use crate::format::access_mask::AccessMask;
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::place::Place;
 use crate::format::records::{DentryRecord, InodeRecord};
 use crate::format::refusal::{Name, Refusal, Subject};
@@ -34,13 +34,15 @@ pub fn rename(
     if to_dentry.is_some() {
         names::check_reachable(txn, to.parent, &to_parent)?;
     }
-    let dentry = from_dentry.ok_or_else(|| names::not_found(&from_parent, from.name))?;
+    let dentry = from_dentry
+        .ok_or_else(|| names::not_found(&from_parent, from.name))
+        .map_err(OpError::Refused)?;
     match (mode, &to_dentry) {
         (RenameMode::NoReplace, Some(_)) => {
-            return Err(names::exists(&to_parent, to.name).into());
+            return Err(OpError::Refused(names::exists(&to_parent, to.name)));
         }
         (RenameMode::Exchange, None) => {
-            return Err(names::not_found(&to_parent, to.name).into());
+            return Err(OpError::Refused(names::not_found(&to_parent, to.name)));
         }
         _ => {}
     }
@@ -107,7 +109,7 @@ fn replace(
     names::check_may_remove(txn, actor, from.parent, &source.parent, &source.record)?;
     names::check_may_remove(txn, actor, to.parent, &target.parent, &target.record)?;
     if source.record.is_directory() {
-        check_directory(&target.record)?;
+        check_directory(&target.record).map_err(OpError::Refused)?;
     } else if target.record.is_directory() {
         let dir = Subject::of(&target.record);
         return Err(Refusal::RenameOverDirectory { dir }.into());
@@ -119,7 +121,7 @@ fn replace(
         (source.dentry.inode, &source.record),
     )?;
     if target.record.is_directory() {
-        check_empty(txn, target.dentry.inode, &target.record)?;
+        check_empty(txn, target.dentry.inode, &target.record).map_err(OpError::Refused)?;
     }
     let replaced = target.dentry.inode;
     names::remove(

@@ -3,7 +3,7 @@
 use crate::engine::audit::Target;
 use crate::engine::sharding::recorder;
 use crate::engine::txn::{Actor, Txn};
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::place::Place;
 use crate::format::records::InodeRecord;
 use crate::format::refusal::{Refusal, Subject};
@@ -20,11 +20,13 @@ pub fn rmdir(
     name: &[u8],
 ) -> OpResult<OpReply> {
     let (mut parent_record, dentry) = names::look_up(txn, actor, parent, name)?;
-    let dentry = dentry.ok_or_else(|| names::not_found(&parent_record, name))?;
+    let dentry = dentry
+        .ok_or_else(|| names::not_found(&parent_record, name))
+        .map_err(OpError::Refused)?;
     let mut record = txn.referred_inode(dentry.inode)?;
     names::check_may_remove(txn, actor, parent, &parent_record, &record)?;
-    check_directory(&record)?;
-    check_empty(txn, dentry.inode, &record)?;
+    check_directory(&record).map_err(OpError::Refused)?;
+    check_empty(txn, dentry.inode, &record).map_err(OpError::Refused)?;
     names::remove(
         txn,
         parent,

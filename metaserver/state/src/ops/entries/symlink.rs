@@ -2,7 +2,7 @@
 
 use super::make;
 use crate::engine::txn::{Actor, Txn};
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::refusal::{Name, Refusal};
 use crate::namespace::names;
 use quarry_common::ids::InodeId;
@@ -19,7 +19,7 @@ pub fn symlink(
     target: &[u8],
     mtime: Option<Nanos>,
 ) -> OpResult<OpReply> {
-    names::check_name(name)?;
+    names::check_name(name).map_err(OpError::Refused)?;
     check_target(name, target)?;
     make::make(
         txn,

@@ -2,7 +2,7 @@
 
 use crate::engine::audit::Target;
 use crate::engine::txn::{Actor, Txn};
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::place::Place;
 use crate::format::refusal::{Refusal, Subject};
 use crate::namespace::names;
@@ -17,7 +17,9 @@ pub fn unlink(
     name: &[u8],
 ) -> OpResult<OpReply> {
     let (mut parent_record, dentry) = names::look_up(txn, actor, parent, name)?;
-    let dentry = dentry.ok_or_else(|| names::not_found(&parent_record, name))?;
+    let dentry = dentry
+        .ok_or_else(|| names::not_found(&parent_record, name))
+        .map_err(OpError::Refused)?;
     let mut record = txn.referred_inode(dentry.inode)?;
     names::check_may_remove(txn, actor, parent, &parent_record, &record)?;
     if record.is_directory() {

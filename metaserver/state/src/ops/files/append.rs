@@ -4,7 +4,7 @@ use super::contents;
 use crate::contents::extents::Edit;
 use crate::engine::audit::{Target, Value};
 use crate::engine::txn::{Actor, Txn};
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::refusal::Refusal;
 use quarry_common::ids::{FileOffset, InodeId};
 use quarry_common::limits::FILE_LEN_MAX;
@@ -26,7 +26,8 @@ pub fn append(
     let end = offset
         .checked_add(len)
         .filter(|end| *end <= FILE_LEN_MAX)
-        .ok_or_else(contents::too_long)?;
+        .ok_or_else(contents::too_long)
+        .map_err(OpError::Refused)?;
     let pieces = contents::accept(txn, actor, offset, extents, receipts, true)?;
     if pieces.iter().any(|piece| piece.goes_beyond(end)) {
         return Err(Refusal::ExtentBeyondAppend { len }.into());

@@ -29,7 +29,8 @@ pub fn clone(txn: &mut Txn<'_>, actor: &Actor<'_>, range: &CloneRange) -> OpResu
     };
     let to = Span::new(range.to_offset.0, len)
         .filter(|to| to.end <= FILE_LEN_MAX)
-        .ok_or_else(contents::too_long)?;
+        .ok_or_else(contents::too_long)
+        .map_err(OpError::Refused)?;
     if range.view == View::Live && range.from == range.to && from.common(to).is_some() {
         return Err(Refusal::CloneOverlaps.into());
     }

@@ -4,7 +4,7 @@ use super::contents;
 use crate::contents::extents::Edit;
 use crate::engine::audit::{Target, Value};
 use crate::engine::txn::{Actor, Txn};
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::FILE_LEN_MAX;
 use quarry_common::time::Nanos;
@@ -23,7 +23,7 @@ pub fn commit_extents(
 ) -> OpResult<OpReply> {
     let mut record = contents::writable(txn, actor, inode)?;
     if size.is_some_and(|size| size > FILE_LEN_MAX) {
-        return Err(contents::too_long().into());
+        return Err(OpError::Refused(contents::too_long()));
     }
     let changed_before = record.ctime;
     let pieces = contents::accept(txn, actor, 0, extents, receipts, false)?;

@@ -60,7 +60,7 @@ fn readable_then(
     let record = load::<InodeRecord>(&then, Family::Inodes, &keys::inode(inode));
     let record = record.map_err(OpError::Broken)?.filter(|_| is_there);
     let record = record.ok_or(Refusal::NotInSnapshot { inode })?;
-    check_file(inode, &record)?;
+    check_file(inode, &record).map_err(OpError::Refused)?;
     let acl = acls::access(&then, inode, &record).map_err(OpError::Broken)?;
     // A machine's directory may be a part of the snapshot.
     let viewer = subtrees::in_snapshot(state, actor.caller, dir).map_err(OpError::Broken)?;
@@ -71,7 +71,7 @@ fn readable_then(
         subtrees::caller_at(state, actor.caller, dir)
     };
     let caller = caller.map_err(OpError::Broken)?;
-    access::check(&caller, &record, acl.as_ref(), AccessMask::READ)?;
+    access::check(&caller, &record, acl.as_ref(), AccessMask::READ).map_err(OpError::Refused)?;
     Ok(record)
 }
 
@@ -97,10 +97,10 @@ pub fn writable(txn: &mut Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> OpResul
 /// Loads a regular file. An unnamed one is visible only to its session.
 fn file(txn: &Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> OpResult<InodeRecord> {
     let record = txn.inode(inode)?;
-    check_file(inode, &record)?;
+    check_file(inode, &record).map_err(OpError::Refused)?;
     let never_named = record.links == 0 && record.orphaned_at.is_none();
     if never_named && !session::holds(txn, actor.session, inode)? {
-        return Err(stale(inode).into());
+        return Err(OpError::Refused(stale(inode)));
     }
     Ok(record)
 }
@@ -181,12 +181,12 @@ pub(super) fn accept_up_to(
     let mut pieces = Vec::with_capacity(extents.len());
     let mut used = vec![false; receipts.len()];
     for extent in extents {
-        let span = place(base, extent)?;
+        let span = place(base, extent).map_err(OpError::Refused)?;
         if !split && !matches!(extent.source, Source::Hole | Source::Punch) && span.crosses_window()
         {
-            return Err(refuse(extent, ExtentFault::CrossesWindow).into());
+            return Err(OpError::Refused(refuse(extent, ExtentFault::CrossesWindow)));
         }
-        let source = source(extent, receipts, inline_max)?;
+        let source = source(extent, receipts, inline_max).map_err(OpError::Refused)?;
         if let Source::Chunk { receipt, .. } = extent.source {
             used[receipt as usize] = true;
         }

@@ -94,7 +94,8 @@ impl Access {
 
     /// Applies the value of [`Access::to_update`].
     pub(crate) fn run_update(txn: &mut Txn<'_>, inode: InodeId, value: &[u8]) -> OpResult<()> {
-        let access: Access = codec::decode("the access to a file", value)?;
+        let access: Access =
+            codec::decode("the access to a file", value).map_err(OpError::Refused)?;
         let mut record = txn.referred_inode(inode)?;
         access.give(txn, inode, &mut record)?;
         txn.put_inode(inode, &mut record)

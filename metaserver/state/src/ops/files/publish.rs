@@ -5,7 +5,7 @@ use super::overwrite::{Access, keeps_access};
 use crate::contents::extents::Edit;
 use crate::engine::audit::{Target, Value};
 use crate::engine::txn::{Actor, Txn};
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::place::Place;
 use crate::format::records::InodeRecord;
 use crate::format::refusal::{Name, Refusal};
@@ -35,7 +35,7 @@ pub fn publish(txn: &mut Txn<'_>, actor: &Actor<'_>, publish: &Publish) -> OpRes
             return Err(Refusal::PublishOverDirectory { name }.into());
         }
         if !publish.replace {
-            return Err(names::exists(&parent_record, name).into());
+            return Err(OpError::Refused(names::exists(&parent_record, name)));
         }
         let mut old = txn.referred_inode(dentry.inode)?;
         names::check_may_remove(txn, actor, *parent, &parent_record, &old)?;
@@ -116,7 +116,7 @@ fn fill(
     receipts: &[Receipt],
 ) -> OpResult<()> {
     if size > FILE_LEN_MAX {
-        return Err(contents::too_long().into());
+        return Err(OpError::Refused(contents::too_long()));
     }
     let pieces = contents::accept_up_to(txn, actor, 0, extents, receipts, false, INLINE_LEN_MAX)?;
     if pieces.iter().any(|piece| piece.goes_beyond(size)) {

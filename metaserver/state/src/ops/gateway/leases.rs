@@ -4,7 +4,7 @@
 
 use crate::engine::txn::{Actor, Txn, load, stale};
 use crate::format::access_mask::AccessMask;
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{InodeRecord, Record};
 use crate::namespace::{access, acls, names};
 use crate::ops::entries::{create, unlink};
@@ -96,9 +96,9 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &LeaseOp) -> OpResult<OpRep
             let inode = make(txn, actor, (*parent, name), *mode, *layout)?;
             grant(txn, actor, inode, holder, *call)
         }
-        LeaseOp::CreatePath { .. } => {
-            Err(Error::bug("the path of a new file was not resolved").into())
-        }
+        LeaseOp::CreatePath { .. } => Err(OpError::Refused(Error::bug(
+            "the path of a new file was not resolved",
+        ))),
         LeaseOp::Acquire {
             inode,
             holder,
@@ -111,7 +111,7 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &LeaseOp) -> OpResult<OpRep
             if let Some(lease) = find(txn, *inode)? {
                 let name = access::shown(&record);
                 let text = format!("{name} is being written by {:?}", lease.holder);
-                return Err(Error::new(Code::Busy, text).into());
+                return Err(OpError::refused(Code::Busy, text));
             }
             grant(txn, actor, *inode, holder, *call)
         }
@@ -171,7 +171,11 @@ fn make(
 ) -> OpResult<InodeId> {
     let inode = match create::create(txn, actor, parent, name, mode, true)? {
         OpReply::Attr(attr) | OpReply::Made { attr, .. } => attr.inode,
-        _ => return Err(Error::bug("creating a file returned no attributes").into()),
+        _ => {
+            return Err(OpError::Refused(Error::bug(
+                "creating a file returned no attributes",
+            )));
+        }
     };
     if let Some(layout) = layout {
         // The new file's mode may not let its owner write it.
@@ -201,7 +205,7 @@ fn grant(
 ) -> OpResult<OpReply> {
     if holder.len() > LABEL_LEN_MAX {
         let text = format!("the name of a lease holder is limited to {LABEL_LEN_MAX} bytes");
-        return Err(Error::new(Code::Invalid, text).into());
+        return Err(OpError::refused(Code::Invalid, text));
     }
     let attr = txn.attr(inode, &txn.inode(inode)?)?;
     let lease = WriteLease {
@@ -240,7 +244,7 @@ fn repeated(
 
 fn writable(txn: &Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> OpResult<InodeRecord> {
     let record = txn.inode(inode)?;
-    contents::check_file(inode, &record)?;
+    contents::check_file(inode, &record).map_err(OpError::Refused)?;
     acls::check(txn, actor, inode, &record, AccessMask::WRITE)?;
     Ok(record)
 }
@@ -254,7 +258,7 @@ fn held(
 ) -> OpResult<(InodeRecord, WriteLease)> {
     let record = txn.inode(inode)?;
     if record.links == 0 {
-        return Err(stale(inode).into());
+        return Err(OpError::Refused(stale(inode)));
     }
     match find(txn, inode)? {
         Some(lease) if (lease.uid, lease.generation) == (actor.caller.uid, generation) => {
@@ -262,7 +266,7 @@ fn held(
         }
         _ => {
             let text = format!("the write lease on {} has ended", access::shown(&record));
-            Err(Error::new(Code::Stale, text).into())
+            Err(OpError::refused(Code::Stale, text))
         }
     }
 }
@@ -282,7 +286,7 @@ fn write(
             "the length of {} was changed by a writer without the lease",
             name()
         );
-        return Err(Error::new(Code::Busy, text).into());
+        return Err(OpError::refused(Code::Busy, text));
     }
     let mut end = lease.length;
     for extent in extents {
@@ -292,7 +296,7 @@ fn write(
                 extent.offset.0,
                 name()
             );
-            return Err(Error::new(Code::Invalid, text).into());
+            return Err(OpError::refused(Code::Invalid, text));
         }
         end = end.max(extent.offset.0.saturating_add(extent.len));
     }

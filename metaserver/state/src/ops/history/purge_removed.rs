@@ -7,15 +7,15 @@ use crate::engine::audit::Target;
 use crate::engine::sharding::crossing;
 use crate::engine::txn::{Actor, Txn};
 use crate::format::keys;
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::place::Place;
 use crate::format::refusal::Name;
 use crate::format::removed_record::RemovedRecord;
 use crate::namespace::access::owns;
 use crate::namespace::{names, undelete};
+use quarry_common::Code;
 use quarry_common::ids::Version;
 use quarry_common::wire::meta::OpReply;
-use quarry_common::{Code, Error};
 use quarry_metaserver_store::Family;
 
 /// Purges the entry that was deleted from `place` at version `at`.
@@ -31,7 +31,7 @@ pub fn purge_removed(
     let (directory, _) = names::look_up(txn, actor, place.parent, place.name)?;
     let refuse = |code, why: &str| -> OpResult<OpReply> {
         let text = format!("cannot purge '{}': {why}", Name::of(place.name));
-        Err(Error::new(code, text).into())
+        Err(OpError::refused(code, text))
     };
     let key = keys::removed(place.parent, place.name, at);
     let Some(removed) = txn.get::<RemovedRecord>(Family::Removed, &key)? else {

@@ -77,7 +77,7 @@ impl ScheduleRecord {
 pub fn add(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, plan: &Plan) -> OpResult<OpReply> {
     let record = txn.directory(dir)?;
     let caller = subtrees::effective(txn, actor.caller, dir)?;
-    require_owner(&caller, &record, OwnerAction::AddSchedule)?;
+    require_owner(&caller, &record, OwnerAction::AddSchedule).map_err(OpError::Refused)?;
     if plan.backup.is_some() && !actor.caller.superuser {
         return Err(Refusal::BackupNeedsAdmin.into());
     }
@@ -94,7 +94,7 @@ pub fn add(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, plan: &Plan) -> O
         return Err(Refusal::BackupTargetShared.into());
     }
     let others = others.iter().map(|(.., other)| &*other.plan.keep);
-    check_keep(&plan.keep, others, txn.level())?;
+    check_keep(&plan.keep, others, txn.level()).map_err(OpError::Refused)?;
     let number = txn.version();
     let schedule = ScheduleRecord {
         plan: plan.clone(),
@@ -118,10 +118,10 @@ pub(crate) fn set(
     plan: &Plan,
 ) -> OpResult<OpReply> {
     let mut schedule = owned(txn, actor, (dir, number))?;
-    check_may_end(txn, actor, &schedule)?;
+    check_may_end(txn, actor, &schedule).map_err(OpError::Refused)?;
     if plan.backup_target() != schedule.plan.backup_target() {
         let text = "the backup target of a schedule cannot change: add another schedule";
-        return Err(Error::new(Code::Invalid, text).into());
+        return Err(OpError::refused(Code::Invalid, text));
     }
     let all = schedules(txn.state(), Some(dir)).map_err(OpError::Broken)?;
     let others = all.iter().filter(|(_, other, _)| *other != number);
@@ -129,7 +129,8 @@ pub(crate) fn set(
         &plan.keep,
         others.map(|(.., other)| &*other.plan.keep),
         txn.level(),
-    )?;
+    )
+    .map_err(OpError::Refused)?;
     // Setting the same plan confirms the directory's current path.
     if *plan == schedule.plan {
         backups::update(txn, (dir, number), &schedule, |record| record.paths.clear())?;
@@ -162,7 +163,7 @@ fn owned(
 ) -> OpResult<ScheduleRecord> {
     let record = txn.directory(dir)?;
     let caller = subtrees::effective(txn, actor.caller, dir)?;
-    require_owner(&caller, &record, OwnerAction::ChangeSchedule)?;
+    require_owner(&caller, &record, OwnerAction::ChangeSchedule).map_err(OpError::Refused)?;
     let schedule = txn.get(Family::Schedules, &keys::snapshot(dir, number))?;
     schedule.ok_or_else(|| Refusal::ScheduleMissing { number }.into())
 }
@@ -230,7 +231,7 @@ pub fn change(
     }
     let mut schedule = owned(txn, actor, (dir, number))?;
     if change != ScheduleChange::Run {
-        check_may_end(txn, actor, &schedule)?;
+        check_may_end(txn, actor, &schedule).map_err(OpError::Refused)?;
     }
     let op = match change {
         ScheduleChange::Remove => "schedule_remove",

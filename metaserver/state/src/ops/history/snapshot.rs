@@ -29,21 +29,21 @@ pub fn take(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, name: &[u8]) -> 
     if let Some((cursor, name)) = CursorName::from_request(name)
         && txn.level() >= FeatureLevel::V5
     {
-        check_name(name)?;
+        check_name(name).map_err(OpError::Refused)?;
         let record = txn.directory(dir)?;
         check_is_live(txn, dir, &record)?;
         let others = all(txn, dir)?;
         cursors::admit(txn, actor, (dir, &record), &cursor, &others)?;
-        check_free(&record, &others, name)?;
+        check_free(&record, &others, name).map_err(OpError::Refused)?;
         let snapshot = store(txn, dir, name, None)?;
         return Ok(OpReply::Snapshot(snapshot.told(dir, txn.version())));
     }
-    check_ordinary_name(txn, name)?;
+    check_ordinary_name(txn, name).map_err(OpError::Refused)?;
     let record = txn.directory(dir)?;
     let caller = subtrees::effective(txn, actor.caller, dir)?;
-    require_owner(&caller, &record, OwnerAction::TakeSnapshot)?;
+    require_owner(&caller, &record, OwnerAction::TakeSnapshot).map_err(OpError::Refused)?;
     let others = check_may_have_more(txn, dir, &record)?;
-    check_free(&record, &others, name)?;
+    check_free(&record, &others, name).map_err(OpError::Refused)?;
     let snapshot = put(txn, dir, name, None)?;
     Ok(OpReply::Snapshot(snapshot.told(dir, txn.version())))
 }
@@ -169,7 +169,7 @@ pub fn change(
         .as_ref()
         .is_none_or(|cursor| cursor.uid != caller.uid)
     {
-        require_owner(&caller, &record, OwnerAction::ChangeSnapshot)?;
+        require_owner(&caller, &record, OwnerAction::ChangeSnapshot).map_err(OpError::Refused)?;
     }
     let Some(mut snapshot) = found else {
         let dir = Subject::of(&record);
@@ -178,16 +178,16 @@ pub fn change(
     if let Some(cursor) = cursor {
         if *change != SnapshotChange::Delete {
             let text = "the snapshot of a watcher's cursor can only be deleted";
-            return Err(Error::new(Code::NotPermitted, text).into());
+            return Err(OpError::refused(Code::NotPermitted, text));
         }
         return cursors::delete(txn, actor, (dir, at), &cursor).map(|()| OpReply::Nothing);
     }
     let old_name = snapshot.name.clone();
     let (op, field) = match change {
         SnapshotChange::Rename(name) => {
-            check_ordinary_name(txn, name)?;
+            check_ordinary_name(txn, name).map_err(OpError::Refused)?;
             if *name != snapshot.name {
-                check_free(&record, &all(txn, dir)?, name)?;
+                check_free(&record, &all(txn, dir)?, name).map_err(OpError::Refused)?;
                 // A renamed snapshot is exempt from retention.
                 snapshot
                     .schedule
@@ -198,7 +198,7 @@ pub fn change(
         }
         SnapshotChange::Hold(label) => {
             if !snapshot.holds.contains(label) {
-                hold(&mut snapshot, label)?;
+                hold(&mut snapshot, label).map_err(OpError::Refused)?;
             }
             ("snapshot_hold", ("name", Value::Text(label.as_bytes())))
         }
@@ -216,12 +216,12 @@ pub fn change(
                 let name = Name::of(&snapshot.name);
                 return Err(Refusal::SnapshotLockShortened { name }.into());
             }
-            check_may_lock(txn, actor, *until)?;
+            check_may_lock(txn, actor, *until).map_err(OpError::Refused)?;
             snapshot.locked_until = *until;
             ("snapshot_lock", ("until", Value::Time(*until)))
         }
         SnapshotChange::Delete => {
-            check_may_go(txn, &snapshot)?;
+            check_may_go(txn, &snapshot).map_err(OpError::Refused)?;
             delete(txn, dir, at, &old_name)?;
             return Ok(OpReply::Nothing);
         }
@@ -302,10 +302,13 @@ pub fn leave_tree(txn: &mut Txn<'_>, top: InodeId, with_snapshots: bool) -> OpRe
             continue;
         }
         if !with_snapshots && !snapshots.is_empty() {
-            return Err(history::has_snapshots(&record.name, snapshots.len()).into());
+            return Err(OpError::Refused(history::has_snapshots(
+                &record.name,
+                snapshots.len(),
+            )));
         }
         for (at, snapshot) in snapshots {
-            check_may_go(txn, &snapshot)?;
+            check_may_go(txn, &snapshot).map_err(OpError::Refused)?;
             delete(txn, dir, at, &snapshot.name)?;
         }
     }

@@ -4,7 +4,7 @@ use crate::engine::audit::{Target, Value};
 use crate::engine::sharding::crossing;
 use crate::engine::txn::{Actor, Txn};
 use crate::engine::usage;
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::place::Place;
 use crate::format::refusal::{Name, OwnerAction, Refusal, Subject};
 use crate::format::removed_record::RemovedRecord;
@@ -38,7 +38,7 @@ pub fn undelete(
     names::check_may_remove(txn, actor, from.parent, &directory, &record)?;
     let (mut target, dentry) = names::look_up(txn, actor, to.parent, to.name)?;
     if dentry.is_some() {
-        return Err(names::exists(&target, to.name).into());
+        return Err(OpError::Refused(names::exists(&target, to.name)));
     }
     names::check_may_add(txn, actor, to.parent, &target)?;
     check_may_move(txn, actor, (from, to), (inode, &record))?;
@@ -79,7 +79,7 @@ pub fn set_period(
 ) -> OpResult<OpReply> {
     let mut record = txn.directory(dir)?;
     let caller = subtrees::effective(txn, actor.caller, dir)?;
-    require_owner(&caller, &record, OwnerAction::SetUndelete)?;
+    require_owner(&caller, &record, OwnerAction::SetUndelete).map_err(OpError::Refused)?;
     if dir == InodeId::ROOT && seconds.is_none() {
         return Err(Refusal::RootCannotInherit.into());
     }

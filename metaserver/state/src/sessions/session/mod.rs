@@ -77,7 +77,10 @@ pub fn open(txn: &mut Txn<'_>, user: String, certificate: [u8; 32]) -> OpResult<
     let incarnation = Epoch(txn.number(SystemKey::Epoch)?).incarnation();
     let sequence = txn.number(SystemKey::NextSession)?.max(1);
     if sequence >= 1 << 48 {
-        return Err(Error::new(Code::ClusterFull, "all session numbers are used up").into());
+        return Err(OpError::refused(
+            Code::ClusterFull,
+            "all session numbers are used up",
+        ));
     }
     txn.set_number(SystemKey::NextSession, sequence + 1);
     let session = SessionId::new(txn.shard(), incarnation, sequence);

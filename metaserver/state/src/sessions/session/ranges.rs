@@ -34,7 +34,7 @@ pub fn add_range(
             "the session has {RANGES_MAX} ranges of chunk ids: use them up, and report their \
              marks when renewing the session"
         );
-        return Err(Error::new(Code::Overloaded, text).into());
+        return Err(OpError::refused(Code::Overloaded, text));
     }
     let record = RangeRecord { count, marked: 0 };
     txn.put(
@@ -199,11 +199,11 @@ pub fn mark(
             "too many open chunks below marks: {}, the limit is {OPEN_CHUNKS_MAX}",
             open_chunks.len()
         );
-        return Err(Error::malformed(text).into());
+        return Err(OpError::Refused(Error::malformed(text)));
     }
     if marks.len() > RANGES_MAX {
         let text = format!("too many marks: {}, the limit is {RANGES_MAX}", marks.len());
-        return Err(Error::malformed(text).into());
+        return Err(OpError::Refused(Error::malformed(text)));
     }
     let mut still_open = BTreeSet::new();
     for (pool, chunk) in open_chunks {

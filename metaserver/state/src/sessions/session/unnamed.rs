@@ -5,10 +5,10 @@ use crate::format::data_records::Present;
 use crate::format::keys::{self, SessionKey};
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::NumberRecord;
+use quarry_common::Code;
 use quarry_common::ids::{InodeId, SessionId};
 use quarry_common::limits::UNNAMED_FILES_MAX;
 use quarry_common::version::FeatureLevel;
-use quarry_common::{Code, Error};
 use quarry_metaserver_store::{Family, read_all};
 
 /// The limit on the unnamed inodes of one session.
@@ -32,7 +32,7 @@ pub fn hold(txn: &mut Txn<'_>, session: SessionId, inode: InodeId) -> OpResult<(
         let text = format!(
             "the session has reached the limit of {UNNAMED_MAX} unnamed files: publish some of them first"
         );
-        return Err(Error::new(code, text).into());
+        return Err(OpError::refused(code, text));
     }
     if !is_first_level {
         txn.put(Family::Sessions, bound_key, &NumberRecord(held + 1));

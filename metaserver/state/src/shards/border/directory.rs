@@ -2,7 +2,7 @@
 
 use crate::engine::txn::{Actor, Txn};
 use crate::format::keys;
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::InodeRecord;
 use crate::format::shard_set::ShardSet;
 use crate::format::step::DirectoryChange;
@@ -11,9 +11,9 @@ use crate::namespace::{quota, retired_directories, undelete};
 use crate::ops::history::schedules;
 use crate::ops::history::snapshot::{self, has_snapshot};
 use crate::ops::history::undelete::set_period;
+use quarry_common::Code;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::wire::meta::SnapshotChange;
-use quarry_common::{Code, Error};
 use quarry_metaserver_store::Family;
 
 /// Runs this shard's half of a change of a directory that the shards in `shadowed_by` shadow.
@@ -92,5 +92,5 @@ pub(super) fn check_nothing_kept(txn: &Txn<'_>, dir: InodeId) -> OpResult<()> {
         "entries that were deleted from directory {dir} can still be restored from shard {}",
         txn.shard()
     );
-    Err(Error::new(Code::NotEmpty, text).into())
+    Err(OpError::refused(Code::NotEmpty, text))
 }

@@ -12,7 +12,7 @@ use crate::ops::gateway::calls;
 use quarry_common::ids::{InodeId, Uid, Version};
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{CallKey, Expectation};
-use quarry_common::{Code, Error, codec};
+use quarry_common::{Code, codec};
 use quarry_metaserver_store::Family;
 use serde::{Deserialize, Serialize};
 
@@ -107,7 +107,7 @@ pub fn check(txn: &mut Txn<'_>, facts: &[Fact]) -> OpResult<()> {
     for fact in facts {
         if !fact.holds(txn)? {
             let text = "a concurrent operation has changed a file or directory that this one uses";
-            return Err(Error::new(Code::Changed, text).into());
+            return Err(OpError::refused(Code::Changed, text));
         }
     }
     Ok(())

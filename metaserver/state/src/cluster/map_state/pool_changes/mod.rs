@@ -100,22 +100,25 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
     match change {
         Change::Create(create, settings) => return create_with(txn, create, settings),
         Change::Set(id, settings) => {
-            let pool = with_settings(&before, &record.classes, id, &settings)?;
+            let pool =
+                with_settings(&before, &record.classes, id, &settings).map_err(OpError::Refused)?;
             topology.pools.insert(id, pool);
             if let Some(class) = settings.class {
                 record.classes.pools.remove(&id);
                 record.classes.pools.extend(class.map(|class| (id, class)));
             }
         }
-        Change::Classes(disks) => set_classes(&mut topology, &mut record.classes, disks)?,
+        Change::Classes(disks) => {
+            set_classes(&mut topology, &mut record.classes, disks).map_err(OpError::Refused)?
+        }
         Change::Close(id) => {
-            let pool = find(&before, id)?;
+            let pool = find(&before, id).map_err(OpError::Refused)?;
             if pool.redundancy.scheme().is_none() {
                 let text = format!(
                     "cannot remove pool '{}': all new data is written to it",
                     pool.name
                 );
-                return Err(Error::new(Code::Invalid, text).into());
+                return Err(OpError::refused(Code::Invalid, text));
             }
             let rules = Rules {
                 is_closed: true,
@@ -130,7 +133,7 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
         } => {
             if seen != before.changed_at {
                 let text = format!("the topology has changed since epoch {seen}: try again");
-                return Err(Error::new(Code::OldMap, text).into());
+                return Err(OpError::refused(Code::OldMap, text));
             }
             advance(txn, &mut topology, &mut record, pool, step)?;
         }
@@ -147,7 +150,9 @@ fn create_with(txn: &mut Txn<'_>, create: pools::Create, settings: PoolSettings)
     pools::create(txn, create)?;
     let topology = super::topology(txn)?;
     let found = topology.pools.iter().find(|(_, pool)| pool.name == name);
-    let (id, _) = found.ok_or_else(|| Error::bug("a new pool is not in the cluster map"))?;
+    let (id, _) = found
+        .ok_or_else(|| Error::bug("a new pool is not in the cluster map"))
+        .map_err(OpError::Refused)?;
     apply(txn, Change::Set(*id, settings))
 }
 
@@ -158,7 +163,7 @@ fn advance(
     id: PoolId,
     step: Step,
 ) -> OpResult<()> {
-    let pool = find(topology, id)?;
+    let pool = find(topology, id).map_err(OpError::Refused)?;
     let (mut rules, mut redundancy) = (Rules::of(pool), pool.redundancy);
     match step {
         Step::StopCrowding => rules.may_crowd = false,
@@ -171,7 +176,7 @@ fn advance(
         Step::Remove => {
             if !rules.is_closed || !keys_of(txn, Family::Chunks, id)?.is_empty() {
                 let text = format!("pool '{}' is still in use", pool.name);
-                return Err(Error::new(Code::Busy, text).into());
+                return Err(OpError::refused(Code::Busy, text));
             }
             delete_records(txn, id, pool)?;
             topology.pools.remove(&id);

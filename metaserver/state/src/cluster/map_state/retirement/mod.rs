@@ -204,7 +204,7 @@ pub(super) fn check_registration(
     registration: &Registration,
 ) -> OpResult<()> {
     if was_removed(txn.state(), Device::Server(server)).map_err(OpError::Broken)? {
-        return Err(removed_dataserver(server).into());
+        return Err(OpError::Refused(removed_dataserver(server)));
     }
     for report in &registration.disks {
         let Some(disk) = report.disk else { continue };
@@ -216,7 +216,7 @@ pub(super) fn check_registration(
                 report.path,
                 removed.at.timestamp()
             );
-            return Err(Error::new(Code::Configuration, text).into());
+            return Err(OpError::refused(Code::Configuration, text));
         }
     }
     Ok(())
@@ -232,7 +232,7 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
     let mut plans = plans(txn.state()).map_err(OpError::Broken)?;
     if plans.changes != change.seen {
         let text = "another drain or maintenance request came first: try again";
-        return Err(Error::new(Code::Overloaded, text).into());
+        return Err(OpError::refused(Code::Overloaded, text));
     }
     let before = super::topology(txn)?;
     let mut topology = Topology::clone(&before);
@@ -244,7 +244,7 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
             out,
         } => {
             let since = txn.time();
-            for id in disks_of(&topology, device)? {
+            for id in disks_of(&topology, device).map_err(OpError::Refused)? {
                 let drain = plans.drains.entry(id).or_insert(Drain {
                     since,
                     load: loads.get(&id).copied().unwrap_or_default(),
@@ -262,7 +262,7 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
             }
         }
         Step::Undrain(device) => {
-            for id in disks_of(&topology, device)? {
+            for id in disks_of(&topology, device).map_err(OpError::Refused)? {
                 plans.drains.remove(&id);
                 set_unless_out(&mut topology, id, DiskState::In);
             }
@@ -275,7 +275,7 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
         }
         Step::Remove { device, clock } => remove(txn, &mut topology, &mut plans, device, clock)?,
         Step::Maintain(server, until) => {
-            disks_of(&topology, Device::Server(server))?;
+            disks_of(&topology, Device::Server(server)).map_err(OpError::Refused)?;
             plans.maintenance.remove(&server);
             plans.maintenance.extend(until.map(|until| (server, until)));
         }
@@ -303,9 +303,12 @@ fn remove(
     device: Device,
     clock: Nanos,
 ) -> OpResult<()> {
-    let disks = disks_of(topology, device)?;
+    let disks = disks_of(topology, device).map_err(OpError::Refused)?;
     if let Some(disk) = disks.iter().find(|disk| !plans.drains.contains_key(disk)) {
-        return Err(Error::new(Code::Busy, format!("disk {disk} is not drained")).into());
+        return Err(OpError::refused(
+            Code::Busy,
+            format!("disk {disk} is not drained"),
+        ));
     }
     check_unneeded(txn, topology, &disks)?;
     let at = txn.time();
@@ -339,7 +342,7 @@ fn check_unneeded(txn: &Txn<'_>, topology: &Topology, disks: &BTreeSet<DiskId>) 
             let sources = super::row(txn, *id, pg)?.sources();
             if let Some(disk) = sources.iter().find(|disk| disks.contains(disk)) {
                 let text = format!("placement group {id}.{pg} still needs disk {disk}");
-                return Err(Error::new(Code::Busy, text).into());
+                return Err(OpError::refused(Code::Busy, text));
             }
         }
     }

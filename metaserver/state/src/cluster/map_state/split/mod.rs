@@ -6,7 +6,7 @@
 
 use super::{check_begun, next_epoch, put_row, put_topology, row, topology};
 use crate::engine::txn::Txn;
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::reply::Reply;
 use quarry_common::ids::{Epoch, PgId, PoolId};
 use quarry_common::map::placement::{self, exceptions_after_split};
@@ -87,15 +87,15 @@ fn child(parent: Row, epoch: Epoch) -> Row {
 pub fn apply(txn: &mut Txn<'_>, Split { pool: id, from }: Split) -> OpResult<Reply> {
     check_begun(txn)?;
     let before = topology(txn)?;
-    let pg_count = find(&before, id)?.pg_count;
+    let pg_count = find(&before, id).map_err(OpError::Refused)?.pg_count;
     if pg_count > from {
         return Ok(Reply::Nothing);
     }
     if pg_count < from {
         let text = format!("pool {id} has {pg_count} placement groups, not {from}: try again");
-        return Err(Error::new(Code::Invalid, text).into());
+        return Err(OpError::refused(Code::Invalid, text));
     }
-    let after = doubled(&before, id)?;
+    let after = doubled(&before, id).map_err(OpError::Refused)?;
     let epoch = next_epoch(txn)?;
     for pg in 0..pg_count {
         let parent = row(txn, id, PgId(pg))?;

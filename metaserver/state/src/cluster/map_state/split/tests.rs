@@ -185,6 +185,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "slow: scripts/test.sh --long"]
     fn a_pool_splits_up_to_the_limit_and_its_map_is_sent_in_pages() {
         let (mut world, _) = in_use();
         let mut cached = world.map();

@@ -82,7 +82,7 @@ fn conflict(names: &[&[u8]], kind: FileKind) -> OpError {
         "'{}' is {what}: remove it or use another key",
         quoted(&path)
     );
-    Error::new(code, text).into()
+    OpError::refused(code, text)
 }
 
 impl Run<'_, '_> {
@@ -95,7 +95,7 @@ impl Run<'_, '_> {
         let location = self.metered(|state, caller| locate(state, caller, path))?;
         if expected.is_some_and(|expected| !holds(expected, location.object())) {
             let text = format!("'{}': the precondition does not hold", quoted(&path.key));
-            return Err(Error::new(Code::Changed, text).into());
+            return Err(OpError::refused(Code::Changed, text));
         }
         if let (Some(Expected::Unchanged(_)), Some(object)) = (expected, location.object()) {
             recorder::record_contents(self.txn, object.inode);
@@ -107,7 +107,7 @@ impl Run<'_, '_> {
         let is_directory = put.path.is_directory();
         if is_directory && !matches!(put.contents, Contents::Extents { size: 0, .. }) {
             let text = "a key that ends in '/' names a directory, which cannot have contents";
-            return Err(Error::new(Code::Invalid, text).into());
+            return Err(OpError::refused(Code::Invalid, text));
         }
         let location = self.locate_object(&put.path, put.expected)?;
         let (names, depth) = (put.path.names(), location.above.len());
@@ -211,7 +211,7 @@ impl Run<'_, '_> {
                     "the value of '{}' exceeds {XATTR_LEN_MAX} bytes",
                     quoted(name)
                 );
-                return Err(Error::new(Code::TooBig, text).into());
+                return Err(OpError::refused(Code::TooBig, text));
             }
             xattr_store::keep(self.txn, inode, &mut record, name, value, XattrMode::Set)?;
         }
