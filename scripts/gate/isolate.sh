@@ -10,11 +10,6 @@
 [ -n "${NEXTEST_TEST_NAME:-}" ] || exec "$@"
 export QUARRY_TEST_LOGS="${QUARRY_KEPT_LOGS:?}/$NEXTEST_TEST_NAME.$$"
 mkdir -p "$QUARRY_TEST_LOGS"
-# A broken invariant ends its process, except in the tests of what it does in production.
-case $NEXTEST_TEST_NAME in
-  *broken_invariant*) ;;
-  *) export QUARRY_TEST_STRICT=1 ;;
-esac
 if [ "$QUARRY_NAMESPACES" = true ]; then
   # Clients remember the metaservers of each cluster here.
   export XDG_STATE_HOME=/dev/shm/state

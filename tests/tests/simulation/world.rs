@@ -43,7 +43,6 @@ pub fn block_on(main: impl Future<Output = ()>) {
     quarry_common::machine::Machine::assume(quarry_common::machine::Machine::SMALL);
     // At its usual pace, the verifier would take a third of the computing time.
     set_hook("VERIFY_SECONDS", "150");
-    set_hook("STRICT", "1");
     let runtime = runtime();
     runtime.block_on(within(RUN_MAX, "the run", Box::pin(main)));
     std::mem::forget(runtime);

@@ -280,6 +280,7 @@ mod tests {
 
     #[test]
     fn a_broken_invariant_fails_the_disk_before_anything_is_written() {
+        quarry_common::invariant::recover_on_this_thread();
         let (dir, health) = (tempfile::tempdir().unwrap(), Health::default());
         let file = DataFile::create(&dir.path().join("file"), false, &health).unwrap();
         let error = file.write(1, &[7; SECTOR_LEN], &health).unwrap_err();

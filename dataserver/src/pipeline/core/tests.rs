@@ -88,6 +88,7 @@ fn ack_waits_for_downstream_sync() {
 
 #[test]
 fn a_broken_invariant_fails_the_write_instead_of_acknowledging_it() {
+    quarry_common::invariant::recover_on_this_thread();
     let (mut core, point) = received(place(1, &[2]), 100, false);
     core.handle_head(head(point));
     // The bug: the point counts as durable although no sync has completed.

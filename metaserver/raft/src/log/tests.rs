@@ -104,6 +104,7 @@ async fn the_log_metadata_has_its_released_bytes() {
 
 #[tokio::test]
 async fn a_broken_invariant_stops_the_member_before_its_log_changes() {
+    quarry_common::invariant::recover_on_this_thread();
     let dir = tempfile::tempdir().unwrap();
     let (stop, stops) = std::sync::mpsc::channel();
     let fatal: Fatal = Arc::new(move |error| stop.send(error.code).unwrap());

@@ -96,6 +96,7 @@ mod tests {
 
     #[test]
     fn a_broken_invariant_rejects_one_command_and_the_others_apply_once() {
+        invariant::recover_on_this_thread();
         let (mut world, unlink) = inconsistent(5);
         let [before, after] =
             [b"a", b"b"].map(|name| world.mutation(&root(), publish(InodeId::ROOT, name, b"x")));
@@ -117,12 +118,14 @@ mod tests {
     #[test]
     #[should_panic(expected = "which does not exist")]
     fn a_broken_invariant_at_level_4_stops_the_metaserver_as_in_its_release() {
+        invariant::recover_on_this_thread();
         let (mut world, unlink) = inconsistent(4);
         world.apply(vec![unlink]);
     }
 
     #[test]
     fn a_broken_invariant_that_release_0_4_does_not_check_changes_nothing_at_its_level() {
+        invariant::recover_on_this_thread();
         for level in [4, 5] {
             let (world, _) = inconsistent(level);
             let mut txn = Txn::new(&*world.kv);
