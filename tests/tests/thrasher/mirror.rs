@@ -190,8 +190,10 @@ impl Thrasher<'_> {
         self.sleep(0.2..1.0);
         let leader = Fault::Killed(vec![self.drill.leader()?.0]);
         run(self.drill, ADMIN, "dev kill --dir standby meta-1")?;
+        self.workers.announce_hidden_fault()?;
         self.inject_for(&leader, 0.5..2.0)?;
         run(self.drill, ADMIN, "dev start --dir standby meta-1")?;
+        self.workers.ask("progress")?;
 
         self.standby.keep_running(self.drill)?;
         self.sleep(0.2..1.0);

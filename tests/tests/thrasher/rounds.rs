@@ -106,6 +106,8 @@ impl Thrasher<'_> {
         }
         if round.allows_errors() {
             self.workers.ask(&format!("tolerate {round:?}"))?;
+        } else if matches!(round, Round::Servers | Round::HungDrive | Round::LostDrive) {
+            self.workers.announce_hidden_fault()?;
         }
         let undo = self.start_maintenance()?;
         match round {

@@ -42,7 +42,7 @@ impl Workers {
         let mut workers = vec![Worker::racers(
             drill,
             &python,
-            &format!("--duty {RACING_DUTY} --unannounced-faults"),
+            &format!("--duty {RACING_DUTY}"),
         )?];
         for (user, _) in USERS {
             let line = format!("worker.py {user} {seed} {} {erasure}", shape.shards);
@@ -83,7 +83,17 @@ impl Workers {
 
     /// Sends a request to all workers, and returns the replies that are not empty. Fails if one has found a defect.
     pub fn ask(&self, request: &str) -> Result<Vec<String>> {
-        for worker in &self.all {
+        Workers::ask_each(&self.all, request)
+    }
+
+    /// Announces a fault that must fail no call. It relaxes two checks of the racers until the next `progress`.
+    pub fn announce_hidden_fault(&self) -> Result<()> {
+        let racers = &self.all[..1];
+        Workers::ask_each(racers, "disturb").map(drop)
+    }
+
+    fn ask_each(workers: &[Worker], request: &str) -> Result<Vec<String>> {
+        for worker in workers {
             let mut input = worker.process.stdin.as_ref().context("no pipe")?;
             let line = format!("{request}\n");
             input
@@ -91,7 +101,7 @@ impl Workers {
                 .with_context(|| worker.failure(request))?;
         }
         let mut replies = Vec::new();
-        for worker in &self.all {
+        for worker in workers {
             let reply = worker.replies.recv_timeout(TIMEOUT);
             let reply = reply.with_context(|| worker.failure(request))?;
             if !reply.is_empty() {

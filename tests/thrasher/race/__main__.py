@@ -28,6 +28,10 @@ DIRECTORY = "/race"
 # A call that takes so many seconds after the end of a fault hangs.
 TIMEOUT = 180
 
+# EINTR is rare where the manual allows it. Calls may get it in a burst, but not at a higher rate in the long run.
+INTERRUPT_BURST = 10
+INTERRUPTS_PER_CALL = 0.02
+
 # These are how a mapping and a partly accepted write report any error.
 WITHOUT_CAUSE = "SIGBUS|Bad address|short write"
 UNAVAILABLE = "^(?!.*(denied|not permitted|NotFound|no ?such))"
@@ -57,9 +61,12 @@ class Race:
         self.fault = None
         self.victims = ()
         self.fault_began = 0
+        # Whether a server has a fault that must fail no call.
+        self.has_hidden_fault = False
         self.lost_at = last_loss()
         self.running = True
         self.calls = collections.Counter()
+        self.interrupts_left = INTERRUPT_BURST
         self.errors = 0
         self.defects = 0
         # The tasks that each racer must run before its next step.
@@ -85,7 +92,7 @@ class Race:
     @property
     def is_disturbed(self):
         """Whether a mount may be without a leader, or a read without its dataservers."""
-        return bool(self.fault) or self.options.unannounced_faults
+        return bool(self.fault) or self.has_hidden_fault
 
     def is_unserved(self, racer):
         """Nothing invalidates the kernel's cache while the mount's process does not run."""
@@ -97,6 +104,12 @@ class Race:
             return False
         pattern = racer.mount in self.victims and TOLERATED.get(self.fault)
         return isinstance(error, CallFailed) and pattern and re.search(pattern, str(error), re.IGNORECASE)
+
+    def count_interruptible(self, is_interrupted):
+        """Limits the rate of EINTR among the calls that may get it, with a token bucket."""
+        self.calls["interruptible"] += 1
+        self.interrupts_left = min(INTERRUPT_BURST, self.interrupts_left + INTERRUPTS_PER_CALL) - is_interrupted
+        assert self.interrupts_left >= 0, f"more than {INTERRUPTS_PER_CALL:.0%} of the calls beside a truncation get EINTR"
 
     def horizon(self, racer, file):
         """The time and the mark of the oldest state that a read without a lock may show, if it begins now."""
@@ -221,6 +234,10 @@ class Race:
         self.fault, self.fault_began = kind, time.monotonic()
         self.victims = list(map(os.path.abspath, mounts)) or self.options.mounts
 
+    def disturb(self):
+        """A server has a fault until the next `progress`, but every call must succeed."""
+        self.has_hidden_fault = True
+
     def progress(self):
         """Waits until every descriptor works or has been replaced. From then on, every call must succeed."""
 
@@ -233,6 +250,7 @@ class Race:
         while not self.on_all(probe):
             pass
         self.fault = None
+        self.has_hidden_fault = False
 
     def pause(self):
         self.running = False
@@ -289,7 +307,6 @@ def main():
     add("--interfaces", nargs="+", choices=OFFERS, help="these need the environment of the whole-system test")
     add("--duty", type=float, default=1, help="the part of each second in which racers start operations")
     add("--tolerate", choices=TOLERATED, help="allow the errors of this fault")
-    add("--unannounced-faults", action="store_true", help="servers may fail at any time")
     add("--history", type=int, default=50, help="the calls shown with a defect")
     add("--keep-going", action="store_true", help="continue with a new file after a defect")
     options = parser.parse_args()

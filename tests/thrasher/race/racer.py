@@ -82,9 +82,12 @@ class Racer:
                 # Either cluster may have opened it. The next step closes it.
                 self.open_files[file] = None
             raise Restored
-        if error and "Interrupted" in error and not via and file.may_interrupt(self, name, call.began):
-            self.race.calls[f"EINTR from {name}"] += 1
-            return self.call(file, name, *arguments)
+        if not via and file.may_interrupt(self, name, call.began):
+            is_interrupted = "Interrupted" in (error or "")
+            self.race.count_interruptible(is_interrupted)
+            if is_interrupted:
+                self.race.calls[f"EINTR from {name}"] += 1
+                return self.call(file, name, *arguments)
         if error:
             raise CallFailed(f"{call.text}: {error}")
         return result
