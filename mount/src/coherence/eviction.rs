@@ -5,27 +5,15 @@
 //! with the clock algorithm, which spares recently opened files.
 
 use crate::restart::store::Record;
-use crate::state::MountState;
-use fuser::Notifier;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
-use tokio::task::spawn_blocking;
-use tokio::time::sleep;
 
 /// Sweeps that a file survives after it was opened. Evicting it would also discard its pages.
 const ROUNDS_IF_OPENED: u8 = 4;
 
 /// Limit on the entries that one sweep visits, because it blocks all requests.
 const PASSED_MAX: usize = 1 << 16;
-
-/// How often the cache size is checked. A listing can add tens of thousands of inodes in this time.
-const COUNT_EVERY: Duration = Duration::from_millis(100);
-
-/// The limit for snapshot inodes is the limit for live inodes divided by this.
-const SNAPSHOT_DIVISOR: usize = 4;
 
 /// Holds a value for each inode that the kernel has cached, and picks inodes to evict.
 #[derive(Debug)]
@@ -78,12 +66,30 @@ impl<K: Copy + Ord, T> InodeCache<K, T> {
 
     /// Decrements an inode's lookup count and removes the entry at zero.
     pub fn forget(&mut self, key: &K, lookups: u64) {
-        if let Some(entry) = self.entries.get(key)
-            && entry.record.counter().fetch_sub(lookups, Ordering::Relaxed) <= lookups
-        {
+        self.forget_unless(key, lookups, |_| false);
+    }
+
+    /// Like [`InodeCache::forget`], but keeps an entry that `is_needed`. Returns whether the count is zero.
+    pub fn forget_unless(
+        &mut self,
+        key: &K,
+        lookups: u64,
+        is_needed: impl FnOnce(&mut T) -> bool,
+    ) -> bool {
+        let Some(entry) = self.entries.get_mut(key) else {
+            return true;
+        };
+        let count = entry
+            .record
+            .counter()
+            .load(Ordering::Relaxed)
+            .saturating_sub(lookups);
+        entry.record.counter().store(count, Ordering::Relaxed);
+        if count == 0 && !is_needed(&mut entry.value) {
             self.requested.remove(key);
             self.entries.remove(key);
         }
+        count == 0
     }
 
     /// The value of an inode.
@@ -145,26 +151,6 @@ impl<K: Copy + Ord, T> InodeCache<K, T> {
         }
         self.hand = Bound::Unbounded;
         found
-    }
-}
-
-/// Asks the kernel to evict inodes whenever it caches more than `most`. Returns if the kernel does
-/// not support this.
-pub async fn evict_inodes(state: Arc<MountState>, notifier: Notifier, most: usize) {
-    loop {
-        sleep(COUNT_EVERY).await;
-        let (mut inodes, snapshots) = (state.inodes.eviction_candidates(most), &state.snapshots);
-        inodes.extend((snapshots.inodes).eviction_candidates(most / SNAPSHOT_DIVISOR));
-        if inodes.is_empty() {
-            continue;
-        }
-        let notifier = notifier.clone();
-        let pruned = spawn_blocking(move || notifier.prune(&inodes)).await;
-        if let Err(error) = pruned.unwrap_or_else(|error| Err(error.into())) {
-            return tracing::info!(
-                "this kernel cannot evict inodes on request, only under memory pressure: {error}"
-            );
-        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tracks recent lookups in order to save requests to the metaserver.
 
+use super::deadlines;
 use crate::state::listing::PAGE_ENTRIES;
 use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
@@ -7,7 +8,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// Limit on tracked names, and on tracked directories: 1 MB.
 const TRACKED_MAX: usize = 1 << 14;
@@ -18,10 +19,7 @@ const ENTRIES_PER_LOOKUP: u64 = 32;
 /// The misses of a name that a complete listing answers. rsync looks a name up three times before it creates it.
 const MISSES_MAX: u8 = 4;
 
-/// A directory that must be listed again within this time is being changed by other clients.
-const RELISTED_WITHIN: Duration = Duration::from_secs(3);
-
-/// Each such listing doubles the lookups before the next, up to this many times.
+/// Each listing that soon follows another doubles the lookups before the next, up to this many times.
 const DOUBLINGS_MAX: u32 = 6;
 
 /// The lookups in one directory.
@@ -72,7 +70,9 @@ impl LookupStats {
             return false;
         }
         lookups.count += 1;
-        let recent = lookups.listed.filter(|(at, _)| now < *at + RELISTED_WITHIN);
+        let recent = lookups
+            .listed
+            .filter(|(at, _)| now < *at + deadlines::RELISTING);
         let doublings = recent.map_or(0, |(_, doublings)| doublings);
         let count = lookups.count >> doublings;
         let should_list = count > 1
@@ -112,7 +112,7 @@ mod tests {
             (0..1_000).take_while(is_single).count()
         };
         assert_eq!([1; 4].map(|dir| singly(dir, 3, now)), [1, 3, 7, 15]);
-        assert_eq!(singly(1, 3, now + RELISTED_WITHIN), 1);
+        assert_eq!(singly(1, 3, now + deadlines::RELISTING), 1);
         assert_eq!([singly(2, 640, now), singly(3, 1 << 20, now)], [20, 1_000]);
     }
 

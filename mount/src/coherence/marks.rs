@@ -1,4 +1,4 @@
-//! Sets whose members, such as busy directories, stay in them while any guard is alive.
+//! Sets whose members, such as the files that are open for reading, stay in them while any guard is alive.
 
 use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
@@ -18,13 +18,12 @@ pub struct Mark<K: Eq + Hash = InodeId>(Arc<Marks<K>>, K);
 impl<K: Clone + Eq + Hash> Marks<K> {
     /// Creates an empty set.
     pub fn new() -> Arc<Marks<K>> {
-        Arc::new(Marks(Mutex::default(), Notify::new()))
+        Arc::default()
     }
 
     /// Takes a reference to a key.
     pub fn mark(self: &Arc<Self>, key: K) -> Mark<K> {
         *lock(&self.0).entry(key.clone()).or_default() += 1;
-        self.1.notify_waiters();
         Mark(self.clone(), key)
     }
 
@@ -43,15 +42,28 @@ impl<K: Clone + Eq + Hash> Marks<K> {
         lock(&self.0).keys().cloned().collect()
     }
 
-    /// Waits until a key is marked, or until it is not. Cancel-safe.
-    pub async fn until(&self, key: K, is_marked: bool) {
+    /// Waits until a key is not marked. Cancel-safe.
+    pub async fn until_unmarked(&self, key: K) {
         loop {
             let changed = self.1.notified();
-            if self.contains(key.clone()) == is_marked {
+            if !self.contains(key.clone()) {
                 return;
             }
             changed.await;
         }
+    }
+}
+
+impl<K> Default for Marks<K> {
+    fn default() -> Self {
+        Marks(Mutex::default(), Notify::new())
+    }
+}
+
+impl Mark {
+    /// The marked inode.
+    pub fn inode(&self) -> InodeId {
+        self.1
     }
 }
 
@@ -73,21 +85,10 @@ mod tests {
     use quarry_common::task::poll_once;
 
     #[test]
-    fn a_wait_for_a_mark_ends_with_a_mark_of_that_key() {
-        let marks = Marks::new();
-        let mut marked = std::pin::pin!(marks.until(1, true));
-        assert!(poll_once(marked.as_mut()).is_pending());
-        let _other = marks.mark(2);
-        assert!(poll_once(marked.as_mut()).is_pending());
-        let _own = marks.mark(1);
-        assert!(poll_once(marked).is_ready());
-    }
-
-    #[test]
     fn a_key_is_marked_until_its_last_mark_goes() {
         let marks = Marks::new();
         let (first, second) = (marks.mark(1), marks.mark(1));
-        let mut cleared = std::pin::pin!(marks.until(1, false));
+        let mut cleared = std::pin::pin!(marks.until_unmarked(1));
         drop(first);
         assert!(marks.contains(1) && poll_once(cleared.as_mut()).is_pending());
         drop(second);

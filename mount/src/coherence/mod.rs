@@ -3,12 +3,12 @@
 //! The kernel answers most system calls from its own caches. This module lets it do so safely: once
 //! a change is acknowledged on one machine, other mounts stop returning the old state.
 //!
-//! docs/internals/metadata/caching.md describes the protocol. A reply gets a long TTL only if it matches the client's
-//! metadata cache ([`ttl`], [`name_leases`]), and [`inodes`] records what the kernel was sent. [`invalidator`] applies
-//! the leader's invalidations to attributes and [`dentries`], [`pages`] and [`sizes`] to open files, and [`dir_cache`] to
-//! listings. With `-o ttl` or `-o strict` there are no invalidations, and entries simply expire.
+//! docs/internals/metadata/caching.md describes the protocol. Two cores decide, without IO or a clock: [`mod@file`] for the pages
+//! and the size of each inode, and [`directory`] for dentries. The [`driver`] feeds them events and carries out their
+//! actions, and the tests in `model` do the same with a model of the kernel. [`inodes`] and [`dir_cache`] record what the
+//! kernel was sent. With `-o ttl` or `-o strict` there are no invalidations, and entries simply expire.
 //!
-//! # Races, and how each is closed
+//! # Races of replies, which the driver closes
 //!
 //! 1. **An invalidation overtakes a reply.** The mount holds the metadata cache's lock from
 //!    choosing the TTL until the reply is written, so a later invalidation reaches the kernel after
@@ -18,34 +18,17 @@
 //!    repeated after that time.
 //! 3. **The kernel accepts some replies despite an invalidation:** those to `setattr`, and those
 //!    that create a name for a cached inode. Their attributes get a TTL of zero.
-//! 4. **Two mounts change one directory.** Each holds its kernel's directory lock while the leader
-//!    waits for the other's invalidation, which needs that lock. So such a directory is not cached, and
-//!    [`stale_names`] guards opens if its first two changes cross.
-//! 5. **A read is in flight.** Its pages are locked and may receive old data. The other pages are
-//!    invalidated at once, and these when the read ends.
-//! 6. **A write is in flight.** A reader can refill its pages with old data, after an invalidation
-//!    or during a direct write. The written range is invalidated again after the write.
-//! 7. **A file grows or shrinks.** A cached last page would show zeros past the end of its data. So
-//!    the mount sets the kernel's size itself before the change is acknowledged, in order with the
-//!    reads in flight ([`sizes`]).
 
-pub mod dentries;
+pub mod call;
+pub mod deadlines;
 pub mod dir_cache;
+pub mod directory;
+pub mod driver;
 pub mod eviction;
-pub mod expiry;
-pub mod in_flight;
+pub mod file;
 pub mod inodes;
-pub mod invalidator;
 pub mod lookup_stats;
-pub mod mappings;
 pub mod marks;
-pub mod name_leases;
-pub mod page_invalidator;
-pub mod pages;
-pub mod resizes;
-pub mod search_permission;
-pub mod size_probe;
-pub mod sizes;
-pub mod stale_names;
+#[cfg(test)]
+mod model;
 pub mod ttl;
-pub mod zeroing;

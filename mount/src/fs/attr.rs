@@ -2,6 +2,7 @@
 
 use super::names::permissions;
 
+use crate::coherence::file::Need;
 use crate::fuse::errno::FsResult;
 use crate::permissions::access::AccessMask;
 use crate::permissions::requester::Requester;
@@ -73,7 +74,7 @@ impl MountState {
             let attr = snap.check(0).await?;
             return Ok(Attr { inode, ..attr });
         }
-        self.wait_for_stale_dentries(inode).await;
+        self.kernel.wait_for_removals(inode).await;
         if let Some(attr) = self.predicted(inode, 0).await? {
             return Ok(attr);
         }
@@ -81,7 +82,7 @@ impl MountState {
             Some(file) => {
                 let attr = self.attr_of(&file).await?;
                 // Reads, seeks and page faults go on with the kernel's size, not with that of the reply.
-                self.revalidate_fully(&attr).await;
+                self.kernel.revalidate(&attr, Need::Size).await;
                 attr
             }
             None => self.client.stat_inode(inode).await?,
@@ -95,7 +96,7 @@ impl MountState {
         handle: Option<FileHandle>,
         change: Change,
     ) -> FsResult<Attr> {
-        let _busy = self.mark_busy(number);
+        let _locked = self.kernel.mark_locked(number);
         let inode = self.live_inode(number)?;
         self.check_name_of(inode, requester.pid).await?;
         let set = self.permissions.to_cluster_ids(change.attributes());
@@ -171,7 +172,7 @@ impl MountState {
     /// Whether pending writes may be committed as the requester with the same result. A commit
     /// clears set-id bits unless it is made by root or by the mount itself.
     fn writes_as_itself(&self, requester: Requester, inode: InodeId) -> bool {
-        let mode = self.inodes.mode(inode, self.ttl.attributes);
+        let mode = self.inodes.mode(inode, self.ttl.attributes, Instant::now());
         let has_none = mode.is_some_and(|mode| mode & (SET_UID | SET_GID) == 0);
         let is_root = requester.is_root() && !self.permissions.only_kernel_checks();
         is_root || !self.permissions.kernel_checks() || has_none
@@ -189,7 +190,10 @@ impl MountState {
         let keeps_set_id = requester.keeps_set_id();
         let open = handle.map(|handle| self.files.get(handle)).transpose()?;
         let file = match open.filter(|open| open.is_written) {
-            Some(open) => open.file.clone(),
+            Some(open) => match Box::pin(self.check_rollback(&open, size)).await? {
+                Some(unchanged) => return Ok(unchanged),
+                None => open.file.clone(),
+            },
             None => {
                 let (number, want) = (self.inodes.number(inode), AccessMask::WRITE);
                 self.check_squashed(requester, number, want).await?;
@@ -231,7 +235,7 @@ impl MountState {
                 return Err(error.into());
             }
             attr = self.client.stat_inodes(&[inode]).await?.swap_remove(0)?;
-            self.inodes.note(&attr);
+            self.inodes.note(&attr, Instant::now());
         }
         Ok(attr)
     }
@@ -248,12 +252,12 @@ impl MountState {
             .metadata_cache_of(inode)
             .attr(inode, Instant::now())
             .map(|attr| attr.mode);
-        let mode = cached.or_else(|| self.inodes.mode(inode, self.ttl.attributes));
+        let mode = cached.or_else(|| self.inodes.mode(inode, self.ttl.attributes, Instant::now()));
         if mode.is_some_and(|mode| mode & (SET_UID | SET_GID) == 0) || requester.keeps_set_id() {
             return Ok(());
         }
         let attr = self.client.stat_inode(inode).await?;
-        self.inodes.note(&attr);
+        self.inodes.note(&attr, Instant::now());
         self.clear_set_id(requester, attr).await.map(drop)
     }
 

@@ -1,16 +1,13 @@
-//! Reads, writes, allocates, seeks in and copies file contents.
+//! Reads, allocates, seeks in and copies file contents.
 
 use super::open::OpenFile;
-use crate::coherence::inodes::PageState;
-use crate::coherence::page_invalidator::locked_part;
 use crate::fuse::errno::FsResult;
 use crate::permissions::requester::Requester;
 use crate::state::MountState;
 use bytes::Bytes;
-use fuser::{Errno, WriteFlags};
+use fuser::Errno;
 use quarry_client::MemoryPermit;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -29,7 +26,7 @@ pub type BytesRead = (Vec<Bytes>, MemoryPermit);
 impl MountState {
     pub async fn read(&self, open: &OpenFile, offset: u64, len: u32) -> FsResult<BytesRead> {
         self.hand_over_open(open, false).await?;
-        if !open.in_snapshot && self.is_direct.load(Ordering::Relaxed) {
+        if !open.in_snapshot && self.is_direct() {
             // The kernel does not revalidate before a direct read, and cached extents could be
             // stale.
             open.file.attr_placed().await?;
@@ -50,72 +47,23 @@ impl MountState {
         Ok((pieces, permit))
     }
 
-    pub async fn write(
+    /// Reads past the page cache, or from a snapshot.
+    pub async fn read_directly(
         &self,
-        mut requester: Requester,
-        open: Arc<OpenFile>,
+        open: &OpenFile,
         offset: u64,
-        bytes: Bytes,
-        (flags, open_flags): (WriteFlags, i32),
-        is_direct: bool,
-    ) -> FsResult<u32> {
-        let len = bytes.len() as u32;
-        // Use the current flags, which fcntl(2) can change.
-        let appends = open_flags & libc::O_APPEND != 0;
-        // Pages of a mapping keep their offset, whichever handle the kernel writes them through.
-        let is_page = flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-        let (inode, end) = (open.file.inode(), offset + u64::from(len));
-        let is_buffered = !is_page && !is_direct;
-        let admitted = is_buffered.then(|| self.probes.zeroings.write(inode, offset..end));
-        if is_buffered && self.probes.zeroings.threatens(inode, offset..end) {
-            // This write holds the file's lock, so it is the last that a finished zeroing can have damaged.
-            self.probes.zeroings.delay_unlock(inode).await;
-            self.probes.zeroings.handle_locked(inode);
-            return Err(Errno::EINTR.into());
+        len: u32,
+    ) -> FsResult<BytesRead> {
+        let inode = open.file.inode();
+        if !open.in_snapshot && self.may_hide_dirty_pages(inode) {
+            self.kernel
+                .file(inode)
+                .invalidate(offset..offset + u64::from(len))
+                .await;
         }
-        let last = Some(locked_part(offset..end)).filter(|last| is_buffered && !last.is_empty());
-        let _last_page = last.map(|last| self.page_invalidator.begin(inode, last, true));
-        if let Some(cache) = &self.writeback {
-            open.file.check()?;
-            // The cache takes only data at the end of a file that has no set-id bits and was never
-            // read, so no cached page goes stale.
-            let at = (!appends || is_page).then_some(offset);
-            if cache.write(inode, at, &bytes).await? {
-                self.inodes.raise_size_bound(inode, end);
-                return Ok(len);
-            }
-        }
-        // Clear set-id bits first, so that a caller killed in between has changed no data. Through
-        // an overlay, the kernel decides by the credentials of the overlay's mounter.
-        requester.loses_set_id = flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-        if requester.loses_set_id || !is_page && self.permissions.only_kernel_checks() {
-            self.clear_set_id_for_write(requester, open.file.inode())
-                .await?;
-        }
-        if appends && !is_page {
-            if self.inodes.pages(inode) != PageState::None {
-                self.inodes.set_page_state(inode, PageState::Mixed);
-            }
-            open.file.check_appended(&open.reported_losses)?;
-            open.file.append_deferred(bytes).await?;
-            open.has_appended.store(true, Ordering::Relaxed);
-            // The kernel did not update its pages, because it does not know the append's
-            // offset.
-            Box::pin(self.after_append(&open.file, end)).await;
-        } else {
-            open.file.write_at(offset, bytes).await?;
-            drop(admitted);
-            self.inodes.raise_size_bound(inode, end);
-            if is_direct {
-                self.after_direct_write(inode, offset..end).await;
-            } else if is_buffered {
-                self.after_buffered_write(inode, offset..end).await;
-            }
-        }
-        if (self.writeback.as_ref()).is_some_and(|cache| cache.is_near_quota(inode, end)) {
-            Box::pin(self.sync(open.clone())).await?;
-        }
-        Ok(len)
+        let found = self.read(open, offset, len).await?;
+        self.note_read(open).await;
+        Ok(found)
     }
 
     pub async fn fallocate(
@@ -154,7 +102,8 @@ impl MountState {
             _ => return Err(Errno::EOPNOTSUPP.into()),
         }
         if !keeps_size {
-            self.inodes.raise_size_bound(open.file.inode(), end);
+            self.inodes
+                .file(open.file.inode(), |state| state.raise_size_bound(end));
         }
         Ok(())
     }
@@ -189,7 +138,8 @@ impl MountState {
             .clone_range_from(to_offset, &from.file, from_offset, len)
             .await?;
         let end = to_offset + copied;
-        self.inodes.raise_size_bound(to.file.inode(), end);
+        self.inodes
+            .file(to.file.inode(), |state| state.raise_size_bound(end));
         self.note_read(&from).await;
         Ok(copied as u32)
     }

@@ -264,7 +264,10 @@ impl MountState {
             && (1..=u64::from(PAGE_ENTRIES.1)).contains(&open.dir.size)
         {
             self.claim_pages(&mut open);
-            if !open.flags.contains(FopenFlags::FOPEN_KEEP_CACHE) && !self.inodes.record_read(inode)
+            if !open.flags.contains(FopenFlags::FOPEN_KEEP_CACHE)
+                && self
+                    .inodes
+                    .file(inode, |state| std::mem::replace(&mut state.was_read, true))
             {
                 // Linux 6.9 to 6.12 keep the listing whatever the flags say.
                 self.invalidate_pages(inode).await;
@@ -314,7 +317,7 @@ impl MountState {
         if let Some(entries) = kept {
             // The kernel may list them without sending a request.
             if self.atimes.directories && self.client.note_read(&open.reading, None) {
-                self.invalidate_attrs(dir);
+                self.kernel.file(dir).invalidate_attrs();
             }
             open.client.handle_listed(dir, entries.all(), true);
             open.listing.take_whole(entries);

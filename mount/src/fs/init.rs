@@ -1,7 +1,6 @@
 //! Negotiates capabilities and limits with the kernel (`FUSE_INIT`).
 
-use crate::coherence::expiry::can_expire;
-use crate::coherence::ttl::Ttl;
+use crate::coherence::driver::expiry::can_expire;
 use crate::state::MountState;
 use fuser::{InitFlags, KernelConfig, Version};
 use std::sync::atomic::Ordering;
@@ -24,6 +23,7 @@ const CHECKS_ALL_SINCE: Version = Version(7, 37);
 const WANTED: [InitFlags; 8] = [
     // The umask does not apply in a directory with a default ACL.
     InitFlags::FUSE_DONT_MASK,
+    // libaio and io_uring keep many requests in flight. `super::write` handles the consequences.
     InitFlags::FUSE_ASYNC_DIO,
     InitFlags::FUSE_PARALLEL_DIROPS,
     // The mount clears set-id bits. Otherwise the kernel requests `security.capability` before each
@@ -62,9 +62,7 @@ pub fn init(state: &MountState, config: &mut KernelConfig) -> std::io::Result<()
     let can_map = config
         .capabilities()
         .contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
-    state
-        .is_direct
-        .store(state.ttl == Ttl::NONE && can_map, Ordering::Relaxed);
+    state.maps_direct_files.store(can_map, Ordering::Relaxed);
     wanted.push(if state.uses_invalidations {
         InitFlags::FUSE_EXPLICIT_INVAL_DATA
     } else {

@@ -1,7 +1,7 @@
 //! File locks: fcntl(2), lockf(3) and flock(2).
 
 use super::open::OpenFile;
-use crate::coherence::inodes::PageState;
+use crate::coherence::file::Need;
 use crate::fuse::errno::FsResult;
 use crate::locks::claims::CLAIM;
 use crate::restart::entry::{Entry, Risk};
@@ -157,7 +157,7 @@ impl MountState {
                 drop(awaiting);
                 if !open.is_read && self.uses_invalidations && !matches!(got, Ok(Some(_))) {
                     // Invalidations have not refreshed the size during the wait.
-                    self.refresh_later(inode);
+                    self.kernel.file(inode).revalidate_later();
                 }
                 (got?, Errno::EINTR)
             }
@@ -175,45 +175,27 @@ impl MountState {
             self.add_locker(handle, lock.owner);
         }
         self.revalidate_for_lock(&open.file, &attr).await;
-        // No write under the lock may be refused for an earlier truncation.
-        self.probes.zeroings.settled(attr.inode).await;
         Ok(())
     }
 
-    /// Invalidates a file's pages and attributes if it changed since the last time, so that a lock
-    /// holder sees the latest data.
-    ///
-    /// An unchanged file is left alone: the kernel ignores attributes that it requested before an
-    /// invalidation, so another holder of the lock could read stale data.
+    /// Makes a lock holder see the latest data and size.
     async fn revalidate_for_lock(&self, file: &Arc<SharedFile>, attr: &Attr) {
+        let inode = attr.inode;
         let mut cached = file.cached().lock().await;
-        if attr.data_version <= *cached {
-            return;
-        }
-        let contents = PageState::Of(self.contents(attr));
-        let has_invalidations = self
-            .client
-            .metadata_cache_of(attr.inode)
-            .stream_id(Instant::now())
-            .is_some();
-        if has_invalidations && self.inodes.pages(attr.inode) == contents {
-            // Only this machine changed the file, so the kernel has the right size, unless the size
-            // was already stale at the first lookup. No other local process holds a lock yet.
-            if *cached == Version::default() {
-                self.invalidate_attrs(attr.inode);
+        if attr.data_version > *cached {
+            let stream = self
+                .client
+                .metadata_cache_of(inode)
+                .stream_id(Instant::now());
+            if stream.is_none() {
+                self.inodes.file(inode, |state| state.mark_stale());
+            } else if *cached == Version::default() {
+                // The size may have been stale at the first lookup. No other local process holds a lock yet.
+                self.kernel.file(inode).invalidate_attrs();
             }
-            *cached = attr.data_version;
-            return;
         }
-
-        if self.refresh_pages(attr).await {
-            *cached = attr.data_version;
-        } else {
-            let inode = attr.inode;
-            tracing::warn!(
-                "inode {inode}: cannot invalidate the page cache; reads may return data from before the lock was taken"
-            );
-        }
+        self.kernel.revalidate(attr, Need::Lock).await;
+        *cached = attr.data_version.max(*cached);
     }
 
     /// Handles close(2): commits writes and releases the process's range locks, including those

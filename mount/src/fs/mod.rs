@@ -12,6 +12,7 @@ mod owner;
 mod publish;
 mod redundant;
 mod requests;
+mod write;
 mod xattr;
 
 pub use xattr::PROCESS;
@@ -19,8 +20,7 @@ pub use xattr::PROCESS;
 use self::data::BytesRead;
 use self::lock::LockRequest;
 use self::open::OpenFile;
-use crate::coherence::dentries::by_dir;
-use crate::coherence::inodes::PageState;
+use crate::coherence::driver::directories::by_dir;
 use crate::coherence::ttl::{LEASED, Ttl};
 use crate::fuse::attributes::no_attr;
 use crate::fuse::errno::FsResult;
@@ -343,7 +343,15 @@ fn found(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Option<
 
 /// Replies to the lookup of a size probe.
 fn probed(state: &MountState, reply: ReplyEntry, attr: Attr) {
-    state.inodes.add_lookup(&attr, None);
+    // The kernel takes this size only if it is lower than its own.
+    state.inodes.add_lookup(
+        &Attr {
+            size: 0,
+            ..attr.clone()
+        },
+        None,
+        Instant::now(),
+    );
     reply.entry(
         &Duration::ZERO,
         &state.file_attr(&attr),
@@ -352,7 +360,7 @@ fn probed(state: &MountState, reply: ReplyEntry, attr: Attr) {
 }
 
 fn attributes(state: &MountState, reply: ReplyAttr, attr: Attr) {
-    state.inodes.note(&attr);
+    state.inodes.note(&attr, Instant::now());
     let cached = state.client.metadata_cache_of(attr.inode);
     let ttl = state.ttl_for(&cached, None, &attr);
     reply.attr(&ttl.attributes, &state.file_attr(&attr));
@@ -362,7 +370,7 @@ fn attributes(state: &MountState, reply: ReplyAttr, attr: Attr) {
 /// (`fuse_do_setattr`).
 fn attributes_set(state: &MountState, reply: ReplyAttr, attr: Attr) {
     state.inodes.note_owners(&attr);
-    state.inodes.note(&attr);
+    state.inodes.note(&attr, Instant::now());
     let ttl = if state.uses_invalidations || state.is_delegated(attr.inode) {
         Duration::ZERO
     } else {
@@ -423,9 +431,7 @@ fn created(
     let home = named.as_ref().map_or(attr.inode, |named| named.parent);
     let cached = state.client.metadata_cache_of(home);
     let ttl = ttl_for_created(state, &cached, named, &attr);
-    state
-        .inodes
-        .set_page_state(attr.inode, PageState::Of(version));
+    state.inodes.handle_opened(attr.inode, version, false);
     let shown = state.file_attr(&attr);
     reply.created_with_ttls(
         &ttl.attributes,

@@ -154,7 +154,7 @@ impl MountState {
         (mode, bits): (u32, NewMode),
         device: u32,
     ) -> FsResult<Attr> {
-        let _busy = self.mark_busy(parent);
+        let _locked = self.kernel.mark_locked(parent);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
         let kind = node_kind(mode, device);
@@ -187,7 +187,7 @@ impl MountState {
         (parent, name): (INodeNo, &[u8]),
         mode: NewMode,
     ) -> FsResult<Attr> {
-        let _busy = self.mark_busy(parent);
+        let _locked = self.kernel.mark_locked(parent);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
         let _changing = self.changing_names.mark((parent, name.into()));
@@ -203,7 +203,7 @@ impl MountState {
         (parent, name): (INodeNo, &[u8]),
         target: &[u8],
     ) -> FsResult<Attr> {
-        let _busy = self.mark_busy(parent);
+        let _locked = self.kernel.mark_locked(parent);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
         let op = || Op::Symlink {
@@ -224,7 +224,7 @@ impl MountState {
         number: INodeNo,
         (parent, name): (INodeNo, &[u8]),
     ) -> FsResult<Attr> {
-        let _busy = self.mark_busy(parent);
+        let _locked = self.kernel.mark_locked(parent);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
         // `EXDEV`, as if snapshots were separate file systems, makes programs fall back to copying.
@@ -248,7 +248,7 @@ impl MountState {
         requester: Requester,
         (parent, name): (INodeNo, &[u8]),
     ) -> FsResult<()> {
-        let _busy = self.mark_busy(parent);
+        let _locked = self.kernel.mark_locked(parent);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
         self.flush_deferred_by_name(requester, parent, name).await?;
@@ -297,7 +297,7 @@ impl MountState {
         requester: Requester,
         (parent, name): (INodeNo, &[u8]),
     ) -> FsResult<()> {
-        let _busy = self.mark_busy(parent);
+        let _locked = self.kernel.mark_locked(parent);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
         let _changing = self.changing_names.mark((parent, name.into()));
@@ -318,7 +318,7 @@ impl MountState {
         (to, to_name): (INodeNo, &[u8]),
         flags: RenameFlags,
     ) -> FsResult<()> {
-        let _busy = [from, to].map(|dir| self.mark_busy(dir));
+        let _locked = [from, to].map(|dir| self.kernel.mark_locked(dir));
         let _moving = (from != to).then(|| self.moving.mark(()));
         let client = self.permissions.client(&self.client, requester);
         let from = self.live_dir(from, from_name)?;

@@ -1,6 +1,6 @@
 //! Opens, syncs and closes files.
 
-use crate::coherence::inodes::{ContentVersion, PageState};
+use crate::coherence::file::{ContentVersion, PageState};
 use crate::coherence::marks::Mark;
 
 use crate::fuse::errno::FsResult;
@@ -21,16 +21,17 @@ use quarry_common::sync::lock;
 use quarry_common::wire::meta::{Attr, FileKind, NewMode, View};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
 /// An open file description, shared by all descriptors that came from one open(2).
 pub struct OpenFile {
     /// The file, shared by all opens on this mount.
     pub file: Arc<SharedFile>,
-    /// IO bypasses the page cache, because the file was opened for appending or the mount caches
-    /// nothing.
+    /// IO bypasses the page cache, because the file was opened for appending or the mount caches nothing.
     is_direct: bool,
+    /// The open is write-only, and its writes bypass the page cache, where a size probe could get them refused.
+    avoids_probes: bool,
     /// The file was opened for reading.
     pub is_read: bool,
     /// The file was opened for writing.
@@ -53,6 +54,10 @@ pub struct OpenFile {
     pub reported_losses: AtomicU64,
     /// Whether it has appended since its last sync.
     pub has_appended: AtomicBool,
+    /// The offset of a direct write that has failed, until the kernel's truncation may have followed.
+    pub failed_write: Mutex<Option<u64>>,
+    /// Set if this is the lock table of an LMDB environment. It marks the data file.
+    pub lmdb_data: OnceLock<Mark>,
     /// Set if the file can be mapped for writing through this open.
     _mappable: Option<Mark>,
     /// Set if the live file can be read through this open.
@@ -84,6 +89,9 @@ impl OpenFile {
             reading: None,
             lockers: Mutex::default(),
             has_appended: AtomicBool::new(false),
+            avoids_probes: false,
+            failed_write: Mutex::default(),
+            lmdb_data: OnceLock::new(),
             _mappable: None,
             _readable: None,
             _new: None,
@@ -92,11 +100,13 @@ impl OpenFile {
     }
 
     /// The flags for the `open` reply. Appends bypass the page cache, because the cluster decides
-    /// their offset and the kernel would cache them at its own idea of the end. So do the writes of a write-only open,
-    /// because the kernel can zero a page under them ([`crate::coherence::zeroing`]).
+    /// their offset and the kernel would cache them at its own idea of the end.
     pub fn flags(&self) -> FopenFlags {
         let mut flags = FopenFlags::empty();
-        flags.set(FopenFlags::FOPEN_DIRECT_IO, self.is_direct || !self.is_read);
+        flags.set(
+            FopenFlags::FOPEN_DIRECT_IO,
+            self.is_direct || self.avoids_probes,
+        );
         flags.set(
             FopenFlags::FOPEN_KEEP_CACHE,
             self.keeps_pages && !self.is_direct,
@@ -148,9 +158,11 @@ impl MountState {
         let counts = self.atimes.files && flags & libc::O_NOATIME == 0;
         let is_mappable = open.is_read && open.is_written;
         OpenFile {
+            avoids_probes: !open.is_read
+                && (self.may_be_shared(attr.inode) || self.readable.contains(attr.inode)),
             _mappable: is_mappable.then(|| self.mappable.mark(attr.inode)),
             _readable: open.is_read.then(|| self.readable.mark(attr.inode)),
-            is_direct: open.is_direct || self.is_direct.load(Ordering::Relaxed),
+            is_direct: open.is_direct || self.is_direct(),
             reading: counts.then(|| self.client.begin_read(attr)),
             ..open
         }
@@ -163,7 +175,10 @@ impl MountState {
         if open.reading.as_ref().is_some_and(counts) {
             // The kernel refreshes the atime only after its own read requests, not after cache hits
             // or other clients' reads.
-            self.invalidate_attrs_bounded(open.file.inode()).await;
+            self.kernel
+                .file(open.file.inode())
+                .invalidate_attrs_bounded()
+                .await;
         }
     }
 
@@ -175,7 +190,7 @@ impl MountState {
             return Ok(OpenFile {
                 in_snapshot: true,
                 view: snap.view(),
-                ..OpenFile::new(file, flags, self.contents(&attr), true)
+                ..OpenFile::new(file, flags, self.kernel.contents(&attr), true)
             });
         }
         let inode = self.inodes.inode(number);
@@ -191,7 +206,7 @@ impl MountState {
         {
             // Without cached pages, the first read reaches the mount and hands the file over.
             let file = self.client.shared_file(&attr)?;
-            let open = OpenFile::new(file, flags, self.contents(&attr), false);
+            let open = OpenFile::new(file, flags, self.kernel.contents(&attr), false);
             return Ok(self.with_options(open, &attr, flags));
         }
         self.hand_over(inode, is_for_change).await?;
@@ -205,15 +220,18 @@ impl MountState {
         {
             return Err(Errno::ENOENT.into());
         }
+        if flags & libc::O_ACCMODE == libc::O_RDWR && self.claims.lmdb_data.contains(inode) {
+            Box::pin(self.claim_lmdb_tables(inode)).await?;
+        }
         // A concurrent open must not find stale pages either.
         self.revalidate_pages(&attr).await;
-        let version = self.contents(&attr);
+        let version = self.kernel.contents(&attr);
         let keeps_pages = self.inodes.pages(inode) == PageState::Of(version);
         let open = OpenFile::new(file, flags, version, keeps_pages);
         let open = self.with_options(open, &attr, flags);
         if open.is_written && self.may_hide_data(&attr) {
             // The kernel may have cached a block count of zero.
-            self.invalidate_attrs_bounded(inode).await;
+            self.kernel.file(inode).invalidate_attrs_bounded().await;
         }
         if keeps_pages && flags & libc::O_ACCMODE != libc::O_WRONLY {
             // The kernel has cached pages and may read them without sending a request.
@@ -255,7 +273,7 @@ impl MountState {
         mode: NewMode,
         flags: i32,
     ) -> FsResult<(Attr, OpenFile)> {
-        let _busy = self.mark_busy(parent);
+        let _locked = self.kernel.mark_locked(parent);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
         let made = loop {
@@ -305,12 +323,12 @@ impl MountState {
                         self.clear_set_id(requester, attr).await?
                     }
                 };
-                open.version = self.contents(&attr);
+                open.version = self.kernel.contents(&attr);
                 return Ok((attr, open));
             }
             Ok(made) => made,
         };
-        let version = self.contents(&attr);
+        let version = self.kernel.contents(&attr);
         let like_mkstemp = flags & (libc::O_EXCL | libc::O_ACCMODE) == libc::O_EXCL | libc::O_RDWR;
         let open = OpenFile {
             _new: like_mkstemp.then(|| self.temporary.handle_created(parent, name, attr.inode)),
@@ -338,7 +356,7 @@ impl MountState {
             .make_shared_as(&client, parent, None, mode)
             .await?;
         let unnamed = self.temporary.adopt(slot, parent, attr.inode);
-        let version = self.contents(&attr);
+        let version = self.kernel.contents(&attr);
         let open = OpenFile::new(file, flags, version, false);
         let open = self.with_options(open, &attr, flags);
         Ok(((attr, open), unnamed))

@@ -1,5 +1,6 @@
 //! Keeps a name from reaching other machines before its data, and data from going where no name leads.
 
+use crate::coherence::file::ranges::ALL;
 use crate::fuse::errno::FsResult;
 use crate::state::MountState;
 use quarry_common::error::{Code, Result};
@@ -71,7 +72,7 @@ impl MountState {
     /// The file has lost writes, so it must not take the place of another.
     pub(super) async fn commit_file(&self, inode: InodeId) -> FsResult<()> {
         if self.may_have_dirty_pages(inode) {
-            let writing = self.page_invalidator.invalidate_all(inode);
+            let writing = self.kernel.file(inode).invalidate(ALL);
             self.restart.unless_paused(writing).await;
         }
         let mut files = self.written_files();

@@ -5,15 +5,16 @@ use super::dir::{DirReply, listed};
 use super::init::init;
 use super::lock::LockRequest;
 use super::names::new_mode;
+use super::write::Write;
 use super::{
     Dentry, FileSystem, MountState, Operation, Requester, attributes, attributes_set, created,
     found, made, nothing, probed, read, renamed, under, written, xattr,
 };
-use crate::coherence::inodes::PageState;
-use crate::coherence::page_invalidator::repeat_read;
+use crate::coherence::call::Verdict;
+use crate::coherence::driver::calls::FileHost;
+use crate::coherence::file::{Event, WritePath};
 use crate::fuse::interrupts::has_ended;
 use crate::permissions::access::AccessMask;
-use crate::restart::entry::Risk;
 use crate::snapshots;
 use bytes::Bytes;
 use fuser::{
@@ -25,6 +26,7 @@ use fuser::{
 };
 use quarry_common::ids::Uid;
 use quarry_common::limits::NAME_LEN_MAX;
+use quarry_common::wire::meta::FileKind;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -75,8 +77,8 @@ impl Filesystem for FileSystem {
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         if self.state.is_snapshot_path(parent, name.as_bytes()) {
-            if let Some(probe) = self.state.probes.find(name.as_bytes()) {
-                let work = |state: Arc<MountState>| async move { state.answer_probe(&probe).await };
+            if let Some(probe) = self.state.kernel.probes.find(name.as_bytes()) {
+                let work = |_| async move { probe.answer_lookup().await };
                 return self.answer(request, "lookup", reply, work, probed);
             }
             let name = owned(name);
@@ -127,7 +129,7 @@ impl Filesystem for FileSystem {
         let work = |state: Arc<MountState>| async move { state.getattr(number).await };
         let operation = Operation::inspecting("statx", number);
         self.answer(request, operation, reply, work, |state, reply, attr| {
-            state.inodes.note(&attr);
+            state.inodes.note(&attr, Instant::now());
             let cached = state.client.metadata_cache_of(attr.inode);
             let ttl = state.ttl_for(&cached, None, &attr);
             reply.attr(&ttl.attributes, &state.file_attr(&attr));
@@ -162,30 +164,25 @@ impl Filesystem for FileSystem {
             mtime,
         };
         let work = move |state: Arc<MountState>| async move {
-            let attr = state.setattr(requester, number, handle, change).await?;
-            // The reply sets the size, so an unsent probe could only get the next write refused.
-            let _resizing = size.map(|_| state.probes.zeroings.write(attr.inode, 0..u64::MAX));
-            state.probes.zeroings.delay_unlock(attr.inode).await;
+            let call = state.kernel.file(state.inodes.inode(number)).begin();
+            if size.is_some() {
+                call.report(Event::TruncationBegun);
+            }
+            let mut attr = state.setattr(requester, number, handle, change).await?;
+            let result = state.kernel.current(&attr);
+            if attr.kind == FileKind::File
+                && let Verdict::ReplyWithSize(size) =
+                    call.ask(|call| Event::AttributesSet(call, result)).await
+            {
+                attr.size = size;
+            }
             Ok(attr)
         };
         let operation = match size {
             Some(_) => Operation::bypassing_pages("setattr", number),
             None => "setattr".into(),
         };
-        self.answer(
-            request,
-            operation,
-            reply,
-            work,
-            move |state, reply, attr| {
-                let inode = attr.inode;
-                let truncated = size.map(|_| attr.size);
-                truncated.inspect(|size| state.inodes.handle_truncated(inode, *size));
-                state.probes.zeroings.handle_locked(inode);
-                attributes_set(state, reply, attr);
-                truncated.inspect(|size| state.after_truncation(inode, *size));
-            },
-        );
+        self.answer(request, operation, reply, work, attributes_set);
     }
 
     fn readlink(&self, request: &Request, number: INodeNo, reply: ReplyData) {
@@ -334,16 +331,14 @@ impl Filesystem for FileSystem {
             let (cached, now) = (state.client.metadata_cache_of(inode), Instant::now());
             let version_now = cached.attr(inode, now).map(|attr| attr.data_version);
             let is_old = cached.stream_id(now).is_some() && version_now != Some(version.version);
-            let pages = if is_old { PageState::Mixed } else { PageState::Of(version) };
-            let is_first = state.inodes.pages(inode) == PageState::None;
-            if !is_first && !flags.contains(FopenFlags::FOPEN_KEEP_CACHE) {
-                state.inodes.record_invalidation(inode, 0);
+            let keeps_pages = flags.contains(FopenFlags::FOPEN_KEEP_CACHE);
+            let may_have_old_size = state.inodes.handle_opened(inode, version, keeps_pages);
+            if is_old {
+                state.inodes.file(inode, |state| state.mark_stale());
             }
-            state.inodes.set_page_state(inode, pages);
             drop(cached);
-            if is_first && !state.inodes.has_seen_only(inode, version.version) {
-                // The kernel may have a size that was already stale at the first lookup.
-                state.invalidate_attrs(inode);
+            if may_have_old_size {
+                state.kernel.file(inode).invalidate_attrs();
             }
             reply.opened(handle, flags);
         });
@@ -413,20 +408,14 @@ impl Filesystem for FileSystem {
         // Only direct reads have a lock owner. The open flags are not enough, because any file may
         // be mapped.
         let has_pages = !open.in_snapshot && owner.is_none();
-        let (inode, range) = (open.file.inode(), offset..offset + u64::from(len));
-        let begin = || Arc::new(self.state.page_invalidator.begin(inode, range, false));
-        let under_way = has_pages.then(begin);
-        let pages = under_way.as_ref().map(Arc::downgrade);
         let reader = request.pid();
         let work = move |state: Arc<MountState>| async move {
-            let Some(pages) = pages else {
-                let found = state.read(&open, offset, len).await?;
-                state.note_read(&open).await;
-                return Ok((found, None));
-            };
+            if !has_pages {
+                return Ok((state.read_directly(&open, offset, len).await?, None));
+            }
             tokio::select! {
                 biased;
-                found = repeat_read(pages, || state.read_pages(&open, offset, len)) => found,
+                found = state.read_pages(&open, offset, len) => found.map(|(found, call)| (found, Some(call))),
                 // Readahead is never interrupted and keeps its pages locked, so it ends when its
                 // process exits. Other waiters read the pages again.
                 () = has_ended(reader) => Err(Errno::EINTR.into()),
@@ -434,13 +423,10 @@ impl Filesystem for FileSystem {
         };
         self.answer(
             request,
-            "read",
+            Operation::cancellable("read"),
             reply,
             work,
-            move |state, reply, (found, _limit)| {
-                read(state, reply, found);
-                drop(under_way);
-            },
+            |state, reply, (found, _call)| read(state, reply, found),
         );
     }
 
@@ -456,45 +442,32 @@ impl Filesystem for FileSystem {
         owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let (requester, bytes) = (Requester::of(request), Bytes::copy_from_slice(data));
+        let mut requester = Requester::of(request);
+        requester.loses_set_id = flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
+        // Only direct writes have a lock owner.
+        let path = match owner {
+            _ if flags.contains(WriteFlags::FUSE_WRITE_CACHE) => WritePath::Mapped,
+            Some(_) => WritePath::Direct,
+            None => WritePath::Buffered,
+        };
+        let write = Write {
+            id: request.unique(),
+            requester,
+            path,
+            offset,
+            bytes: Bytes::copy_from_slice(data),
+            open_flags: open_flags.0,
+        };
+        let len = data.len() as u32;
         let work = move |state: Arc<MountState>| async move {
-            let open = state.files.get(handle)?;
-            let open_flags = open_flags.0;
-            // Only direct writes have a lock owner.
-            let is_direct = owner.is_some();
-            let written = state.write(
-                requester,
-                open.clone(),
-                offset,
-                bytes,
-                (flags, open_flags),
-                is_direct,
-            );
-            let written = written.await?;
-            state.mark_risk(&open, Risk::Writes);
-            if state.restart.is_draining() {
-                // This keeps the pause of a takeover short.
-                open.file.sync().await?;
-            }
-            // The kernel syncs buffered `O_DSYNC` writes itself, but not asynchronous direct writes
-            // (libaio, io_uring) or appends.
-            let inode = open.file.inode();
-            if is_direct && open_flags & libc::O_DSYNC != 0 {
-                state.fsync(Uid(requester.uid), open).await?;
-            }
-            // Only with `O_DIRECT` can a write run without the file's lock.
-            if is_direct && open_flags & libc::O_DIRECT == 0 {
-                state.probes.zeroings.delay_unlock(inode).await;
-                state.probes.zeroings.handle_locked(inode);
-            }
-            Ok(written)
+            state.write(state.files.get(handle)?, write).await
         };
         self.answer(
             request,
             Operation::cancellable("write"),
             reply,
             work,
-            written,
+            move |state, reply, _call| written(state, reply, len),
         );
     }
 
@@ -599,28 +572,16 @@ impl Filesystem for FileSystem {
     fn fsync(
         &self,
         request: &Request,
-        number: INodeNo,
+        _number: INodeNo,
         handle: FileHandle,
         _data_alone: bool,
         reply: ReplyEmpty,
     ) {
         let user = Uid(request.uid());
         let work = move |state: Arc<MountState>| async move {
-            let synced = state.fsync(user, state.files.get(handle)?).await;
-            state
-                .probes
-                .zeroings
-                .delay_unlock(state.inodes.inode(number))
-                .await;
-            synced
+            state.fsync(user, state.files.get(handle)?).await
         };
-        self.answer(request, "fsync", reply, work, move |state, reply, ()| {
-            state
-                .probes
-                .zeroings
-                .handle_locked(state.inodes.inode(number));
-            reply.ok();
-        });
+        self.answer(request, "fsync", reply, work, nothing);
     }
 
     fn opendir(&self, request: &Request, number: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {

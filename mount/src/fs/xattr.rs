@@ -80,7 +80,9 @@ impl MountState {
         let has = match snap {
             Some(snap) => Some(snap.xattrs),
             None if cached.stream_id(now).is_some() => cached.attr(inode, now).map(HasXattrs::of),
-            None => self.inodes.xattrs(inode, self.ttl.attributes),
+            None => self
+                .inodes
+                .xattrs(inode, self.ttl.attributes, Instant::now()),
         };
         has.is_some_and(|has| !has.any || is_acl(name) && !has.lists)
     }
@@ -101,7 +103,7 @@ impl MountState {
         let attr = self.client.stat_inode(inode).await?;
         let ttl = self.ttl_for(&self.client.metadata_cache_of(inode), None, &attr);
         if ttl.attributes.is_zero() {
-            self.invalidate_attrs(inode);
+            self.kernel.file(inode).invalidate_attrs();
         }
         Ok(attr.has_acl)
     }
@@ -210,7 +212,7 @@ impl MountState {
         if name.starts_with(OWNER_XATTRS) {
             return Err(Errno::EOPNOTSUPP.into());
         }
-        let _busy = self.mark_busy(number);
+        let _locked = self.kernel.mark_locked(number);
         let mode = match flags {
             libc::XATTR_CREATE => XattrMode::Create,
             libc::XATTR_REPLACE => XattrMode::Replace,
@@ -242,10 +244,10 @@ impl MountState {
         number: INodeNo,
         name: &[u8],
     ) -> FsResult<()> {
-        if self.probes.handle_removexattr(name).await {
-            return Err(Errno::ENODATA.into());
+        if let Some(probe) = self.kernel.probes.find_by_xattr(name) {
+            return Err(probe.hold_lock().await.into());
         }
-        let _busy = self.mark_busy(number);
+        let _locked = self.kernel.mark_locked(number);
         let inode = self.live_inode(number)?;
         let client = self.setting(requester, inode, name).await?;
         let op = || Op::RemoveXattr {

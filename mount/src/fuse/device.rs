@@ -114,23 +114,24 @@ impl RequestQueue {
         let Some(shared) = self.0.upgrade() else {
             return;
         };
-        let counts = || -> Vec<u64> {
-            lock(&shared.threads)
-                .iter()
-                .map(|(_, reads)| reads.load(Ordering::SeqCst))
-                .collect()
-        };
         let has_requests = || {
             let mut polled = [PollFd::new(&shared.dispatcher, PollFlags::IN)];
             poll(&mut polled, Some(&Timespec::default())).is_err()
                 || polled[0].revents() == PollFlags::IN
         };
-        let enough = counts().iter().sum::<u64>() + QUEUED_MAX;
-        while has_requests() && counts().iter().sum::<u64>() < enough {
+        let enough = shared.read_counts().iter().sum::<u64>() + QUEUED_MAX;
+        while has_requests() && shared.read_counts().iter().sum::<u64>() < enough {
             sleep(POLL_INTERVAL).await;
         }
-        // A thread may have read a request without having dispatched it yet.
-        let before = counts();
+        self.wait_for_readers().await;
+    }
+
+    /// Waits until the requests that have left the queue have been dispatched.
+    pub async fn wait_for_readers(&self) {
+        let Some(shared) = self.0.upgrade() else {
+            return;
+        };
+        let before = shared.read_counts();
         let wake_those_behind = || {
             let (threads, mut is_any_behind) = (lock(&shared.threads), false);
             for ((thread, reads), before) in threads.iter().zip(&before) {
@@ -148,6 +149,13 @@ impl RequestQueue {
 }
 
 impl Shared {
+    fn read_counts(&self) -> Vec<u64> {
+        lock(&self.threads)
+            .iter()
+            .map(|(_, reads)| reads.load(Ordering::SeqCst))
+            .collect()
+    }
+
     fn read_requests(&self, buffer: &mut [u8], reads: &AtomicU64) -> Result<(), Errno> {
         while !self.is_stopped.load(Ordering::SeqCst) {
             reads.fetch_add(1, Ordering::SeqCst);

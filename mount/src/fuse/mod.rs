@@ -4,4 +4,5 @@ pub mod attributes;
 pub mod device;
 pub mod errno;
 pub mod interrupts;
+mod order;
 pub mod pending;

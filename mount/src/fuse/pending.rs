@@ -2,6 +2,8 @@
 //!
 //! The kernel's own resending (Linux 6.9) is not needed for this.
 
+use super::device::RequestQueue;
+use super::order::Arrivals;
 use crate::restart::entry::Entry;
 use crate::restart::store::{Record, Store};
 use fuser::{INodeNo, ReplyObserver, RequestId};
@@ -9,9 +11,13 @@ use quarry_common::sync::lock;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use tokio::sync::Notify;
 
 /// The length of `fuse_in_header`.
 pub const HEADER_LEN: usize = 40;
+
+/// The opcode of a write.
+const WRITE: u32 = 16;
 
 /// The bit in a request's counter that says that its caller received a signal. The other bits count crashes.
 const SIGNALLED: u64 = 1 << 63;
@@ -49,6 +55,10 @@ fn kind(request: &[u8]) -> Option<Kind> {
     }
 }
 
+fn is_write(request: &[u8]) -> bool {
+    u32::from_ne_bytes(field(request, 4)) == WRITE
+}
+
 /// The id of a request.
 pub fn unique(request: &[u8]) -> RequestId {
     RequestId(u64::from_ne_bytes(field(request, 8)))
@@ -67,6 +77,8 @@ pub fn saved_part(buffer: &[u8]) -> Option<&[u8]> {
 pub struct PendingRequests {
     store: Arc<Store>,
     requests: Mutex<BTreeMap<u64, (Vec<u8>, Record)>>,
+    arrivals: Mutex<Arrivals>,
+    write_answered: Notify,
     /// Whether no task works on them.
     is_parked: AtomicBool,
 }
@@ -84,6 +96,8 @@ impl PendingRequests {
         PendingRequests {
             store,
             requests: Mutex::default(),
+            arrivals: Mutex::default(),
+            write_answered: Notify::new(),
             is_parked: AtomicBool::new(true),
         }
     }
@@ -95,6 +109,7 @@ impl PendingRequests {
             record.counter().store(counter, Ordering::Relaxed);
             lock(&self.requests).insert(unique(part).0, (part.to_vec(), record));
         }
+        lock(&self.arrivals).add(unique(request));
     }
 
     /// Adds a request of the previous process.
@@ -109,15 +124,29 @@ impl PendingRequests {
         }
     }
 
-    /// Whether a request is unanswered that may hold the kernel's lock of a file, or a page that its holder needs.
-    pub fn may_block_writers(&self, file: INodeNo) -> bool {
-        lock(&self.requests).values().any(|(request, _)| {
-            // SETATTR, READ, WRITE, FSYNC, FLUSH, FALLOCATE
-            matches!(
-                u32::from_ne_bytes(field(request, 4)),
-                4 | 15 | 16 | 20 | 25 | 43
-            ) && u64::from_ne_bytes(field(request, 16)) == file.0
-        })
+    /// Waits for the replies to the writes to a file that the kernel has queued before `request`.
+    pub async fn wait_for_earlier_writes(
+        &self,
+        request: RequestId,
+        file: INodeNo,
+        queue: Option<&RequestQueue>,
+    ) {
+        if let Some(queue) = queue.filter(|_| !lock(&self.arrivals).are_complete(request)) {
+            queue.wait_for_readers().await;
+            lock(&self.arrivals).skip_to(request);
+        }
+        let is_write_to_file =
+            |other: &[u8]| is_write(other) && u64::from_ne_bytes(field(other, 16)) == file.0;
+        loop {
+            let answered = self.write_answered.notified();
+            if !lock(&self.requests)
+                .range(..request.0)
+                .any(|(_, (other, _))| is_write_to_file(other))
+            {
+                return;
+            }
+            answered.await;
+        }
     }
 
     /// Allows cancelling the requests' tasks without a reply, if all are idempotent. Returns whether they are.
@@ -149,7 +178,10 @@ impl PendingRequests {
 
 impl ReplyObserver for PendingRequests {
     fn replied(&self, unique: RequestId) {
-        lock(&self.requests).remove(&unique.0);
+        let answered = lock(&self.requests).remove(&unique.0);
+        if answered.is_some_and(|(request, _)| is_write(&request)) {
+            self.write_answered.notify_waiters();
+        }
     }
 
     fn keeps_unanswered(&self) -> bool {

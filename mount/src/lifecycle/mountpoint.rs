@@ -184,6 +184,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root and /dev/fuse: scripts/test.sh"]
     fn mount_errors_name_the_obstacle() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("file");

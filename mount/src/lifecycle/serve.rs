@@ -1,9 +1,8 @@
 //! Runs a mount: connects, mounts, serves requests until it is unmounted, then flushes remaining
 //! writes.
 
-use crate::coherence::eviction::evict_inodes;
-use crate::coherence::invalidator::Invalidator;
-use crate::coherence::pages::poll_open_files;
+use crate::coherence::driver::housekeeping::{evict_inodes, poll_open_files};
+use crate::coherence::driver::invalidator::Invalidator;
 use crate::fs::FileSystem;
 use crate::fuse::device::Device;
 use crate::idle::suspend_when_idle;
@@ -26,7 +25,6 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::time::sleep;
@@ -192,9 +190,7 @@ impl Mounted {
         place: &Path,
         syncs: Option<SyncGuard>,
     ) -> Mounted {
-        state.notifier.get_or_init(|| dispatcher.notifier());
-        let pages = &state.page_invalidator;
-        pages.notifier.get_or_init(|| dispatcher.notifier());
+        state.kernel.notifier.get_or_init(|| dispatcher.notifier());
         if state.uses_invalidations {
             let invalidator = Invalidator(Arc::downgrade(&state), Instant::now().into());
             state.client.subscribe_invalidations(Arc::new(invalidator));
@@ -251,10 +247,10 @@ impl Mounted {
         if state.uses_invalidations {
             task::spawn(suspend_when_idle(state.clone()));
         }
-        if state.uses_invalidations || state.is_direct.load(Ordering::Relaxed) {
+        if state.uses_invalidations || state.is_direct() {
             task::spawn(poll_open_files(state.clone()));
         }
-        if let Some(notifier) = state.notifier.get().cloned() {
+        if let Some(notifier) = state.kernel.notifier.get().cloned() {
             task::spawn(evict_inodes(
                 state.clone(),
                 notifier,

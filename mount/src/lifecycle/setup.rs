@@ -1,10 +1,9 @@
 //! Connects to the cluster and builds the state of a mount.
 
+use crate::coherence::driver::Kernel;
 use crate::coherence::inodes::InodeTable;
 use crate::coherence::lookup_stats::LookupStats;
 use crate::coherence::marks::Marks;
-use crate::coherence::page_invalidator::PageInvalidator;
-use crate::coherence::size_probe::SizeProbes;
 use crate::export::Positions;
 use crate::fuse::device::RequestTasks;
 use crate::fuse::pending::PendingRequests;
@@ -26,8 +25,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use std::time::Instant;
 
 /// Effectively no timeout: without `-o timeout`, operations wait until the cluster is back.
 pub const FOR_EVER: Duration = Duration::from_secs(50 * 365 * 86_400);
@@ -82,7 +82,7 @@ impl MountIdentity {
             root: state.inodes.root(),
             device,
             caches_dentries: state.caches_dentries(),
-            is_direct: state.is_direct.load(Ordering::Relaxed),
+            is_direct: state.is_direct(),
             kernel_checks: state.permissions.kernel_checks(),
             fixed: fixed_settings(state.client.file(), settings),
         }
@@ -109,7 +109,10 @@ impl MountIdentity {
             return changed("whether the user is an admin");
         }
         state.set_caches_dentries(self.caches_dentries);
-        state.is_direct.store(self.is_direct, Ordering::Relaxed);
+        // Otherwise the kernel is taken for an older one, which is always safe.
+        state
+            .maps_direct_files
+            .store(self.is_direct, Ordering::Relaxed);
         Ok(state)
     }
 }
@@ -206,27 +209,25 @@ pub async fn new_state(
         .map_err(|error| Error::new(Code::Io, format!("cannot create shared memory: {error}")))?;
     let inodes = Arc::new(InodeTable::new(root.inode, store.clone()));
     // The kernel has the root inode without a lookup.
-    inodes.add_lookup(&root, None);
+    inodes.add_lookup(&root, None, Instant::now());
     let writeback = match settings.writeback {
         Some(delay) => Some(Arc::new(WritebackCache::new(client.clone(), delay).await?)),
         None => None,
     };
+    let restart = Restart::new(&store, &client);
     let state = Arc::new_cyclic(|itself| MountState {
         itself: itself.clone(),
-        refreshing: Mutex::default(),
         writeback,
         writable_streams: Mutex::default(),
         temporary: TemporaryFiles::new(client.clone(), root.inode, store.clone()),
-        restart: Restart::new(&store, &client),
+        kernel: Kernel::new(client.clone(), inodes.clone(), restart.names.clone(), place),
+        restart,
         pending: Arc::new(PendingRequests::new(store.clone())),
         interrupts: Arc::default(),
         tasks: RequestTasks::default(),
         client,
         permissions,
-        page_invalidator: Arc::new(PageInvalidator::new(inodes.clone())),
         inodes,
-        resizes: Default::default(),
-        probes: SizeProbes::new(place),
         files: Handles::new(&store),
         mappable: Marks::new(),
         dirs: Handles::new(&store),
@@ -237,26 +238,21 @@ pub async fn new_state(
         uses_invalidations: options.ttl.is_none(),
         activity: Arc::default(),
         caches_dentries: AtomicBool::default(),
-        is_direct: AtomicBool::default(),
+        maps_direct_files: AtomicBool::default(),
         lookup_stats: LookupStats::default(),
-        busy_dirs: Marks::new(),
-        stale_dirs: Marks::new(),
         moving: Marks::new(),
         open_retries: Default::default(),
-        name_leases: Default::default(),
         closes: Default::default(),
         claims: Default::default(),
         readable: Marks::new(),
         awaiting_lock: Marks::new(),
         changing_names: Marks::new(),
-        deferred_dentries: Mutex::default(),
         runtime: tokio::runtime::Handle::current(),
         space: SpaceCache::default(),
         atimes: Atimes {
             files: reads_count,
             directories: reads_count && !options.no_dir_atime,
         },
-        notifier: OnceLock::new(),
         metrics: Arc::default(),
     });
     Ok(state)

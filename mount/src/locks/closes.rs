@@ -28,7 +28,9 @@ impl MountState {
         if let Some(queue) = self.closes.queue.get().filter(|_| !inodes.is_empty()) {
             queue.drain().await;
             // Readahead keeps a closed file open.
-            self.page_invalidator.wait_for_reads(inodes).await;
+            for inode in inodes {
+                self.kernel.file(*inode).wait_for_reads().await;
+            }
             queue.drain().await;
         }
     }

@@ -5,7 +5,8 @@
 
 use super::entry::{Entry, FileKey, Paused, Risk, SavedDir, SavedFile};
 use super::store::read_all;
-use crate::coherence::inodes::PageState;
+use crate::coherence::file::ranges::ALL;
+use crate::coherence::file::{Need, PageState};
 use crate::state::MountState;
 use fuser::{FileHandle, INodeNo};
 use quarry_client::{Names, SharedFile};
@@ -294,16 +295,19 @@ impl MountState {
             ));
         }
         for (inode, attr) in stale.files {
-            let current = attr.as_ref().map(|attr| PageState::Of(self.contents(attr)));
+            let current = attr
+                .as_ref()
+                .map(|attr| PageState::Of(self.kernel.contents(attr)));
             if current == Some(self.inodes.pages(inode)) {
                 continue;
             }
-            self.inodes.raise_size_bound(inode, u64::MAX);
+            self.inodes
+                .file(inode, |state| state.raise_size_bound(u64::MAX));
             let state = self.clone();
             tasks.push(task::spawn(async move {
                 match attr.filter(|_| state.client.shared_if_open(inode).is_some()) {
-                    Some(attr) => state.refresh_pages(&attr).await,
-                    None => state.page_invalidator.invalidate_all(inode).await,
+                    Some(attr) => state.kernel.revalidate(&attr, Need::Size).await,
+                    None => state.kernel.file(inode).invalidate(ALL).await,
                 }
             }));
         }
@@ -311,7 +315,6 @@ impl MountState {
             let state = self.clone();
             tasks.push(task::spawn(async move {
                 state.handle_stream_ended(stale.names).await;
-                true
             }));
         }
         let deadline = tokio::time::Instant::now() + INVALIDATE_TIMEOUT;

@@ -5,16 +5,12 @@ pub mod listing;
 pub mod space;
 pub mod temporary;
 
-use crate::coherence::dentries::Batch;
 use crate::coherence::dir_cache::DirCache;
+use crate::coherence::driver::Kernel;
+use crate::coherence::driver::stale_names::OpenRetries;
 use crate::coherence::inodes::{InodeTable, Place};
 use crate::coherence::lookup_stats::LookupStats;
 use crate::coherence::marks::Marks;
-use crate::coherence::name_leases::NameLeases;
-use crate::coherence::page_invalidator::PageInvalidator;
-use crate::coherence::resizes::Resizes;
-use crate::coherence::size_probe::SizeProbes;
-use crate::coherence::stale_names::OpenRetries;
 use crate::coherence::ttl::Ttl;
 use crate::export::Positions;
 use crate::fs::dir::OpenDir;
@@ -33,13 +29,13 @@ use crate::snapshots::SnapshotView;
 use crate::state::handles::Handles;
 use crate::state::space::SpaceCache;
 use crate::state::temporary::TemporaryFiles;
-use fuser::{FileAttr, Notifier};
+use fuser::FileAttr;
 use quarry_client::{BoxFuture, Client, WritebackCache};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::collections::HashMap;
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 use tokio::runtime::Handle;
 
 /// Whether reads update access times.
@@ -67,14 +63,8 @@ pub struct MountState {
     pub permissions: PermissionMode,
     /// The inodes that the kernel has cached.
     pub inodes: Arc<InodeTable>,
-    /// Invalidates the kernel's page cache.
-    pub page_invalidator: Arc<PageInvalidator>,
-    /// The changes to the kernel's file sizes that are in progress.
-    pub resizes: Resizes,
-    /// The files that are being refreshed in the background, and whether they need another pass.
-    pub refreshing: Mutex<HashMap<InodeId, bool>>,
-    /// Reads and lowers the kernel's file sizes.
-    pub probes: SizeProbes,
+    /// Keeps the kernel's caches coherent.
+    pub kernel: Arc<Kernel>,
     /// Open files.
     pub files: Handles<OpenFile>,
     /// The files that may be mapped for writing.
@@ -97,21 +87,14 @@ pub struct MountState {
     pub activity: Arc<Activity>,
     /// Whether dentries get long TTLs, which requires a kernel that can expire them.
     pub caches_dentries: AtomicBool,
-    /// Whether all IO bypasses the page cache: caching is off, and the kernel can still map such
-    /// files.
-    pub is_direct: AtomicBool,
+    /// Whether the kernel can map a file that was opened for direct IO (Linux 6.6).
+    pub maps_direct_files: AtomicBool,
     /// Statistics of recent lookups.
     pub lookup_stats: LookupStats,
-    /// Directories that this mount is changing, and whose lock the kernel therefore holds.
-    pub busy_dirs: Arc<Marks>,
-    /// Directories with stale dentries whose invalidation was acknowledged but is still pending.
-    pub stale_dirs: Arc<Marks>,
     /// Marked during a rename between directories, for which the kernel holds a lock of the whole mount.
     pub moving: Arc<Marks<()>>,
     /// The opens that the kernel is about to retry.
     pub open_retries: OpenRetries,
-    /// The directories whose dentries the kernel must not cache.
-    pub name_leases: NameLeases,
     /// Finishes queued closes for the clients that want their locks.
     pub closes: Closes,
     /// Keeps databases that share memory on one machine.
@@ -122,14 +105,10 @@ pub struct MountState {
     pub awaiting_lock: Arc<Marks>,
     /// The names that local requests are changing, possibly across shards.
     pub changing_names: Arc<Marks<Place>>,
-    /// The invalidations that wait for each directory that this mount is changing.
-    pub deferred_dentries: Mutex<HashMap<InodeId, Vec<Batch>>>,
     /// The cluster's capacity and free space.
     pub space: SpaceCache,
     /// Whether reads update access times.
     pub atimes: Atimes,
-    /// Sends notifications to the kernel. Set once mounted.
-    pub notifier: OnceLock<Notifier>,
     /// The unanswered requests.
     pub pending: Arc<PendingRequests>,
     /// The signals that their callers receive.
@@ -158,6 +137,11 @@ impl MountState {
             let running: BoxFuture<'static> = Box::pin(async move { drop(running.await) });
             self.runtime.spawn(running);
         }
+    }
+
+    /// Whether all IO bypasses the page cache: caching is off, and the kernel can still map such files.
+    pub fn is_direct(&self) -> bool {
+        self.ttl == Ttl::NONE && self.maps_direct_files.load(Ordering::Relaxed)
     }
 
     /// Converts attributes to the kernel's format.

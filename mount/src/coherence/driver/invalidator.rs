@@ -1,8 +1,10 @@
 //! Applies the client's invalidation stream to the kernel's caches.
 
-use crate::coherence::dentries::{COURTESY_TIMEOUT, by_dir};
-use crate::coherence::inodes::{PageState, Place, REPLY_GRACE};
-use crate::coherence::sizes::RETRY_INTERVAL;
+use super::briefly;
+use super::directories::by_dir;
+use crate::coherence::deadlines;
+use crate::coherence::file::{Need, PageState};
+use crate::coherence::inodes::Place;
 use crate::state::MountState;
 use quarry_client::{BoxFuture, InvalidationHandler, Names, OwnChange};
 use quarry_common::ids::InodeId;
@@ -11,42 +13,18 @@ use quarry_common::wire::meta::{ALL_NAMES, Changes, SEARCH_RIGHT};
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
-use tokio::time::{sleep, sleep_until, timeout};
-
-/// How long an acknowledgement waits for a dentry or a size that a local call holds. That call may be waiting for another
-/// mount, which waits for this one. After this time the mount stops relying on the kernel's copy instead.
-pub const INVALIDATE_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Waits for `work` up to [`INVALIDATE_TIMEOUT`].
-pub async fn briefly<T>(work: impl Future<Output = T>) -> Option<T> {
-    timeout(INVALIDATE_TIMEOUT, work).await.ok()
-}
+use tokio::time::{sleep, sleep_until};
 
 impl MountState {
-    /// Invalidates an inode's attributes, which takes no lock. A reply in flight does not restore them. Returns false if
-    /// the kernel does not have the inode.
-    pub fn invalidate_attrs(&self, inode: InodeId) -> bool {
-        self.inodes.set_cached_dentry(inode, None);
-        let (notifier, number) = (self.notifier.get(), self.inodes.number(inode));
-        // After an error the mount has ended.
-        notifier.is_none_or(|notifier| notifier.inval_attributes(number).unwrap_or(true))
-    }
-
-    /// Like [`MountState::invalidate_attrs`], but waits for an inode whose first reply is still in flight.
+    /// Invalidates the attributes of an inode, and waits for it if its first reply is still in flight.
     pub async fn invalidate_attrs_surely(&self, inode: InodeId) {
-        while !self.invalidate_attrs(inode) && self.inodes.mode(inode, REPLY_GRACE).is_some() {
-            sleep(RETRY_INTERVAL).await;
-        }
-    }
-
-    /// Like [`MountState::invalidate_attrs`], but with a timeout, for use during a read.
-    ///
-    /// The read keeps pages locked until its reply. An unmount waits for anything blocked on those
-    /// pages, and the kernel accepts no notifications during an unmount.
-    pub async fn invalidate_attrs_bounded(&self, inode: InodeId) {
-        if let Some(state) = self.itself.upgrade() {
-            let invalidate = move || state.invalidate_attrs(inode);
-            briefly(self.runtime.spawn_blocking(invalidate)).await;
+        while !self.kernel.file(inode).invalidate_attrs()
+            && self
+                .inodes
+                .mode(inode, deadlines::REPLY_GRACE, Instant::now())
+                .is_some()
+        {
+            sleep(deadlines::RECHECK).await;
         }
     }
 
@@ -56,7 +34,8 @@ impl MountState {
         let cached = self.client.metadata_cache_of(inode);
         let size = cached.attr(inode, Instant::now()).map(|attr| attr.size);
         drop(cached);
-        !self.readable.contains(inode) && size == Some(self.size_bound(inode))
+        !self.readable.contains(inode)
+            && size == Some(self.inodes.file(inode, |state| state.size_bound()))
     }
 
     /// Invalidates the pages of an open file or directory if another client changed its contents.
@@ -68,22 +47,24 @@ impl MountState {
         let Some(file) = open.filter(|_| self.inodes.pages(inode) != PageState::None) else {
             return;
         };
-        if self.awaiting_lock.contains(inode) && !self.readable.contains(inode) {
+        // The client keeps a written file for a moment after its last close.
+        let is_closed = || !self.files.any(|open| open.file.inode() == inode);
+        if !self.readable.contains(inode) && (self.awaiting_lock.contains(inode) || is_closed()) {
             // The end of the wait revalidates the file, and so does an open. Fetching the attributes now would
-            // register them again, so that each holder's write waited for all waiters.
+            // register them again, so that each holder's write waited for all waiters, and no other mount could adopt the directory.
             return;
         }
         if let Some(Ok(attr)) = briefly(file.attr_placed()).await {
-            return self.revalidate_for_ack(&attr).await;
+            return self.kernel.revalidate(&attr, Need::Acknowledgement).await;
         }
         // The file is gone or the metaserver is unreachable, so the version is unknown.
         self.invalidate_stale_pages(inode).await;
-        self.refresh_later(inode);
+        self.kernel.file(inode).revalidate_later();
     }
 
     async fn handle_changes(&self, Changes { inodes, names, .. }: Changes) {
         for inode in &inodes {
-            self.inodes.record_shared(*inode);
+            self.inodes.file(*inode, |state| state.is_shared = true);
             // Pages go first, so that the kernel reads fresh data once it learns a new size.
             self.invalidate_changed_pages(*inode).await;
             self.invalidate_attrs_surely(*inode).await;
@@ -95,7 +76,7 @@ impl MountState {
         // new owner. So the kernel must look changed inodes up again.
         let known = inodes.iter().flat_map(|it| self.inodes.take_names(*it));
         let others = by_dir(known.filter(|place| !changed.contains(place)));
-        self.expire_and_wait(others, COURTESY_TIMEOUT).await;
+        self.expire_and_wait(others, deadlines::COURTESY).await;
         for (dir, _) in rights {
             self.recheck_search_permission(dir).await;
             self.after_replies(
@@ -108,7 +89,7 @@ impl MountState {
             let is_adopted = names.extract_if(.., |name| **name == *ALL_NAMES).count() > 0;
             if is_adopted {
                 let names = vec![(dir, names.clone())];
-                self.after_replies(|state| async move { state.expire_leased(names) });
+                self.after_replies(|state| async move { state.kernel.end_leases(names) });
             }
             self.retract_dentries((dir, names), !is_adopted, &inodes)
                 .await;
@@ -119,17 +100,19 @@ impl MountState {
         let (inode, file) = (change.inode, self.client.shared_if_open(change.inode));
         if file.is_some_and(|file| file.is_appending()) {
             // The pages and the size may have been refreshed since the call, without its data.
-            self.inodes.set_page_state(inode, PageState::Mixed);
-        } else if let Some((from, to)) = change.contents {
-            self.inodes.handle_written(inode, from, to);
+            self.inodes.file(inode, |state| state.mark_stale());
         }
-        self.invalidate_attrs(inode);
+        if let Some((from, to)) = change.contents {
+            self.inodes
+                .file(inode, |state| state.handle_own_change(from, to));
+        }
+        self.kernel.file(inode).invalidate_attrs();
         if self.inodes.pages(inode) == PageState::Mixed
-            && self.inodes.is_shared(inode)
+            && self.inodes.file(inode, |state| state.is_shared)
             && !self.can_refresh_at_open(inode)
         {
             // An append may have landed behind another client's.
-            self.refresh_later(inode);
+            self.kernel.file(inode).revalidate_later();
         }
         if self.dir_cache.handle_changed(inode) {
             // The kernel notices by itself that the listing is stale, unless the process that
@@ -144,7 +127,7 @@ impl MountState {
         F: Future + Send + 'static,
     {
         self.spawn(|state| async move {
-            sleep(REPLY_GRACE).await;
+            sleep(deadlines::REPLY_GRACE).await;
             again(state).await;
         });
     }
@@ -159,10 +142,12 @@ impl MountState {
 
     /// Invalidates the given dentries, all open listings and the attributes of all inodes.
     async fn invalidate_all(&self, names: Names, limit: Duration) {
-        let (state, inodes) = (self.itself.upgrade(), self.inodes.all());
+        let kernel = self.kernel.clone();
+        let inodes = self.inodes.all();
         let attributes = self.runtime.spawn_blocking(move || {
-            let invalidate = |inode| Some(state.as_ref()?.invalidate_attrs(inode));
-            inodes.into_iter().filter_map(invalidate).count()
+            for inode in inodes {
+                kernel.file(inode).invalidate_attrs();
+            }
         });
         for dir in self.dir_cache.claimed() {
             self.invalidate_changed_pages(dir).await;
@@ -175,10 +160,12 @@ impl MountState {
 
     /// Handles the end of the stream that covered `names`.
     pub async fn handle_stream_ended(&self, names: Names) {
-        let metadata = self.invalidate_all(names.clone(), INVALIDATE_TIMEOUT);
+        let metadata = self.invalidate_all(names.clone(), deadlines::ACKNOWLEDGEMENT);
         tokio::join!(self.drop_unleased_pages(), metadata);
         self.after_replies(|state| async move {
-            state.invalidate_all(names, INVALIDATE_TIMEOUT).await;
+            state
+                .invalidate_all(names, deadlines::ACKNOWLEDGEMENT)
+                .await;
         });
     }
 }
@@ -210,12 +197,14 @@ impl InvalidationHandler for Invalidator {
     fn release(&self, names: Vec<(InodeId, Vec<u8>)>) -> BoxFuture<'_> {
         Box::pin(async move {
             // A reply from just before the eviction may undo the expiry that `forgotten` has started.
-            let settled_at = *lock(&self.1) + REPLY_GRACE;
+            let settled_at = *lock(&self.1) + deadlines::REPLY_GRACE;
             sleep_until(settled_at.into()).await;
             if let Some(state) = self.0.upgrade() {
                 let mut names = by_dir(names.into_iter().map(|(dir, name)| (dir, name.into())));
                 names.retain(|(dir, _)| state.inodes.contains(*dir));
-                state.expire_dentries(names).recv().await;
+                for call in state.expire_dentries(names) {
+                    call.verdict().await;
+                }
             }
         })
     }

@@ -4,7 +4,7 @@
 //! cache dentries only in directories where the metaserver has confirmed search permission, and
 //! they expire when that permission may have changed ([`SEARCH_RIGHT`]).
 
-use crate::coherence::invalidator::INVALIDATE_TIMEOUT;
+use crate::coherence::deadlines;
 use crate::permissions::access::AccessMask;
 use crate::state::MountState;
 use quarry_client::MetadataCache;
@@ -53,6 +53,7 @@ impl MountState {
             }
             vec![(dir, cached.names_in(dir).map(Box::from).collect())]
         };
-        self.expire_and_wait(names, INVALIDATE_TIMEOUT).await;
+        self.expire_and_wait(names, deadlines::ACKNOWLEDGEMENT)
+            .await;
     }
 }

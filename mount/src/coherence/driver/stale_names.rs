@@ -1,12 +1,14 @@
 //! Repairs stale dentries that the kernel still has, because their invalidation is late or the mount got none.
 
-use crate::coherence::invalidator::briefly;
+use super::briefly;
+use crate::coherence::deadlines;
+use crate::coherence::inodes::NameEpoch;
 use crate::fuse::errno::FsResult;
 use crate::state::{Dentry, MountState};
 use fuser::Errno;
 use quarry_client::MetadataCache;
 use quarry_common::error::Code;
-use quarry_common::ids::{InodeId, ShardId};
+use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
 use quarry_common::task;
 use quarry_common::wire::meta::{Attr, FileKind};
@@ -42,27 +44,19 @@ impl OpenRetries {
     }
 }
 
-/// Changes whenever the dentries of a shard may have missed an invalidation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NameEpoch {
-    shard: ShardId,
-    stream: u32,
-    late_count: u32,
-}
-
 impl MountState {
     fn name_epoch(&self, cached: &MetadataCache) -> NameEpoch {
         NameEpoch {
             shard: cached.shard(),
             stream: cached.stream_id(Instant::now()).unwrap_or(0) as u32,
-            late_count: self.name_leases.late_count(),
+            late_count: self.kernel.directories().late_count(),
         }
     }
 
     /// Records a reply that names an inode. Returns whether the inode is new to the kernel.
     pub fn add_lookup(&self, cached: &MetadataCache, attr: &Attr, named: Option<Dentry>) -> bool {
         let named = named.map(|named| (named, self.name_epoch(cached)));
-        self.inodes.add_lookup(attr, named)
+        self.inodes.add_lookup(attr, named, Instant::now())
     }
 
     /// Whether the kernel may have reached an inode through a stale dentry. `ESTALE` makes it look the path up again.
@@ -72,9 +66,16 @@ impl MountState {
         }
         let is_current = |epoch: NameEpoch| {
             let in_shard = InodeId::new(epoch.shard.slot(), 0);
-            epoch == self.name_epoch(&self.client.metadata_cache_of(in_shard))
+            let stream = self
+                .name_epoch(&self.client.metadata_cache_of(in_shard))
+                .stream;
+            epoch.stream == stream
+                && !self
+                    .kernel
+                    .directories()
+                    .may_be_stale_since(epoch.late_count)
         };
-        !self.stale_dirs.is_empty() || !self.inodes.named_in(inode).is_some_and(is_current)
+        !self.inodes.named_in(inode).is_some_and(is_current)
     }
 
     /// Makes the kernel check the path of a `setattr`. It would not retry a call on a descriptor, so this covers only
@@ -104,8 +105,8 @@ impl MountState {
             Err(error) => matches!(error.code, Code::NotFound | Code::Stale),
         };
         if is_unused
-            && !self.busy_dirs.contains(parent)
-            && let Some(notifier) = self.notifier.get().cloned()
+            && !self.kernel.directories().is_locked(parent)
+            && let Some(notifier) = self.kernel.notifier.get().cloned()
         {
             let parent = self.inodes.number(parent);
             let removal = task::spawn_blocking(move || {
@@ -114,6 +115,11 @@ impl MountState {
             // If the caller has locked `parent`, the removal runs before the kernel retries the call.
             briefly(removal).await;
         }
-        self.moving.until((), false).await;
+        if self.moving.contains(()) {
+            self.moving.until_unmarked(()).await;
+            // The kernel keeps its lock until it has applied the reply, and another rename may follow.
+            tokio::time::sleep(deadlines::RENAME_REPLY).await;
+            self.moving.until_unmarked(()).await;
+        }
     }
 }

@@ -1,25 +1,31 @@
 //! Keeps data that was written through a shared mapping from being reported as a hole.
 //!
 //! The kernel does not report a mapping, or a store to it, until it writes the page back. So while a file is open for
-//! reading and writing, any page that the kernel has read may hold data that the mount has not seen.
+//! reading and writing, any page that the kernel has cached may hold data that the mount has not seen.
 
-use crate::coherence::page_invalidator::ALL;
+use crate::coherence::file::ranges::ALL;
 use crate::fs::open::OpenFile;
 use crate::fuse::errno::FsResult;
 use crate::state::MountState;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::Attr;
+use std::sync::atomic::Ordering;
 
 impl MountState {
     /// The files that may have dirty pages.
     pub fn maybe_mapped(&self) -> impl Iterator<Item = InodeId> {
         let mappable = self.mappable.all().into_iter();
-        mappable.filter(|inode| self.inodes.was_read(*inode))
+        mappable.filter(|inode| self.inodes.file(*inode, |state| state.may_have_pages()))
     }
 
     /// Whether a program may have stored to a mapping of the file.
     pub fn may_have_dirty_pages(&self, inode: InodeId) -> bool {
-        self.mappable.contains(inode) && self.inodes.was_read(inode)
+        self.mappable.contains(inode) && self.inodes.file(inode, |state| state.may_have_pages())
+    }
+
+    /// Whether direct IO may pass by dirty pages of the file. From Linux 6.6 on, the kernel first writes them back.
+    pub fn may_hide_dirty_pages(&self, inode: InodeId) -> bool {
+        !self.maps_direct_files.load(Ordering::Relaxed) && self.may_have_dirty_pages(inode)
     }
 
     /// Whether a file has no stored data but may have dirty pages. It must not report zero blocks, which tar(1) takes
@@ -32,7 +38,7 @@ impl MountState {
     pub async fn handle_first_read(&self, inode: InodeId) {
         if self.mappable.contains(inode) {
             // The kernel may have cached a block count of zero.
-            self.invalidate_attrs_bounded(inode).await;
+            self.kernel.file(inode).invalidate_attrs_bounded().await;
         }
     }
 
@@ -66,7 +72,7 @@ impl MountState {
 
     /// Makes the kernel write back the dirty pages of a hole, by invalidating them. Its other pages stay cached.
     async fn write_back_hole(&self, open: &OpenFile, start: u64, end: Option<u64>) {
-        let (pages, hole) = (&self.page_invalidator, start..end.unwrap_or(ALL.end));
-        pages.invalidate_pages(open.file.inode(), hole, true).await;
+        let hole = start..end.unwrap_or(ALL.end);
+        self.kernel.file(open.file.inode()).invalidate(hole).await;
     }
 }

@@ -1,0 +1,91 @@
+//! Keeps the reply to a `setattr` from undoing a later change of the size.
+//!
+//! The kernel always takes the size in that reply, at an unknown time before it releases the file's lock. During a
+//! truncation it takes none from a probe (`fuse_do_setattr` in fs/fuse/dir.c).
+
+use super::{Current, Step};
+use crate::coherence::call::{CallId, Verdict};
+use crate::coherence::deadlines;
+use std::time::Instant;
+
+/// A truncation that has not replied.
+#[derive(Debug)]
+pub struct Truncation {
+    pub call: CallId,
+    /// The state of the last refresh since it arrived.
+    pub refreshed: Option<Current>,
+}
+
+/// A reply that the kernel may not have applied yet.
+#[derive(Debug)]
+pub struct SizeReply {
+    pub size: u64,
+    /// The bound on the kernel's size afterwards.
+    pub later_bound: u64,
+    sent_at: Instant,
+}
+
+impl Step<'_> {
+    pub(super) fn begin_truncation(&mut self, call: CallId) {
+        self.handle_lock_held();
+        self.file.has_shrunk |= self.file.size_bound > 0;
+        self.work.truncation = Some(Truncation {
+            call,
+            refreshed: None,
+        });
+    }
+
+    pub(super) fn handle_attributes_set(&mut self, call: CallId, result: Current) {
+        let truncation = self
+            .work
+            .truncation
+            .take_if(|truncation| truncation.call == call);
+        let refreshed = truncation.and_then(|truncation| truncation.refreshed);
+        let newer =
+            refreshed.filter(|refreshed| refreshed.contents.version > result.contents.version);
+        // If the reply changes the kernel's size, the kernel waits for the reads in flight. A larger size could be outdated by then,
+        // and those reads would wait for it to be lowered.
+        let is_known = |size| size == self.file.size_bound && self.work.refresh.is_none();
+        let safe = newer.filter(|newer| newer.size < result.size || is_known(newer.size));
+        let Current { size, contents, .. } = safe.unwrap_or(result);
+        self.raise_size_bound(size);
+        let later_bound = size
+            .max(self.unanswered_write_end())
+            .max(self.growth_size());
+        self.file.unconfirmed = Some(Box::new(SizeReply {
+            size,
+            later_bound,
+            sent_at: self.clock.now,
+        }));
+        if let Some(probe) = &mut self.work.probe {
+            // The probe's last measurement no longer holds.
+            probe.handle_raise(u64::MAX);
+        }
+        if self.file.newest > contents.version || self.work.refresh.is_some() {
+            self.mark_stale();
+            self.revalidate_later();
+        }
+        self.answer(call, Verdict::ReplyWithSize(size));
+    }
+
+    /// Whether a growth to `size` should wait for a truncation to return, which would undo it or keep it from being lowered.
+    pub(super) fn awaits_truncation(&mut self, size: u64) -> bool {
+        let reply = self
+            .file
+            .unconfirmed
+            .as_ref()
+            .filter(|reply| reply.size < size);
+        reply.is_some_and(|reply| {
+            !self
+                .clock
+                .is_due(reply.sent_at + deadlines::TRUNCATION_REPLY)
+        })
+    }
+
+    /// Records that a request holds the file's lock, so the kernel has applied the last reply.
+    pub(super) fn handle_lock_held(&mut self) {
+        if let Some(reply) = self.file.unconfirmed.take() {
+            self.file.size_bound = self.file.size_bound.min(reply.later_bound);
+        }
+    }
+}

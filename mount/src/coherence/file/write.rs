@@ -1,0 +1,222 @@
+//! Keeps the page cache from damaging, hiding or undoing a write.
+//!
+//! - A probe without the file's lock can zero a buffered write in its page, before the mount receives it. Such a write is
+//!   refused.
+//! - A buffered write's pages can be dropped, and read again before the write is stored. They are dropped once more.
+//! - A direct write leaves old pages behind, which are dropped before its reply. Before Linux 6.6 they can be dirty, and
+//!   later kernels cannot keep a mapping from dirtying them again. Their write-back omits the bytes of the write.
+
+use super::ranges::{Serial, intersection, overlap, page_len, pages_of, subtract};
+use super::{Step, WritePath, WriteRequest};
+use crate::coherence::call::{CallId, Verdict};
+use crate::coherence::deadlines;
+use std::ops::Range;
+use std::time::Instant;
+
+/// A write request.
+#[derive(Debug)]
+pub struct Write {
+    call: CallId,
+    path: WritePath,
+    range: Range<u64>,
+    is_append: bool,
+    /// When it entered its state.
+    since: Instant,
+    state: State,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// It waits for a probe's lookup, or for another write. `may_be_zeroed` refers to its data.
+    Arrived {
+        may_be_zeroed: bool,
+    },
+    Storing,
+    /// It waits for this invalidation.
+    Invalidating(Serial),
+    Answered,
+    Refused,
+}
+
+impl Write {
+    /// The page that the kernel may keep locked until the reply, and the time from which nobody should wait for it.
+    pub fn last_page(&self) -> Option<(Range<u64>, Instant)> {
+        let page = pages_of(&(self.range.end.checked_sub(1)?..self.range.end));
+        let is_filled = self.range.start <= page.start && self.range.end.is_multiple_of(page_len());
+        let slow_at = match self.state {
+            State::Invalidating(_) => self.since,
+            _ => self.since + deadlines::SLOW_REQUEST,
+        };
+        (self.path == WritePath::Buffered && !is_filled).then_some((page, slow_at))
+    }
+
+    /// Whether one of two writes is direct, and the other writes back a page that may lack its bytes.
+    fn conflicts_with(&self, other: &Write) -> bool {
+        let paths = [self.path, other.path];
+        paths.contains(&WritePath::Direct)
+            && paths.contains(&WritePath::Mapped)
+            && !(self.is_append || other.is_append)
+            && overlap(&self.range, &other.range)
+    }
+}
+
+impl Step<'_> {
+    pub(super) fn begin_write(&mut self, call: CallId, request: WriteRequest<'_>) {
+        let range = request.offset..request.offset + request.data.len() as u64;
+        let mut may_be_zeroed = false;
+        if request.path == WritePath::Buffered {
+            self.file.was_written = true;
+            self.handle_lock_held();
+            let index = |offset| (offset - range.start) as usize;
+            let zeroings = self.pending_zeroings().chain(self.finished_zeroings());
+            may_be_zeroed = zeroings
+                .filter_map(|zeros| intersection(&zeros, &range))
+                .any(|part| request.data[index(part.start)..index(part.end)].contains(&0));
+        }
+        self.work.writes.push(Write {
+            call,
+            path: request.path,
+            range,
+            is_append: request.is_append,
+            since: self.clock.now,
+            state: State::Arrived { may_be_zeroed },
+        });
+    }
+
+    pub(super) fn handle_stored(&mut self, call: CallId) {
+        let Some(index) = self.work.writes.iter().position(|write| write.call == call) else {
+            return;
+        };
+        let write = &self.work.writes[index];
+        let range = write.range.clone();
+        let mut stale = Vec::new();
+        match write.path {
+            WritePath::Mapped => {
+                return self.answer_write(index, State::Answered, Verdict::Proceed);
+            }
+            WritePath::Direct => {
+                stale.extend(self.file.padding.within(0..range.start));
+                stale.extend(self.file.may_have_pages().then(|| range.clone()));
+            }
+            WritePath::Buffered => {
+                stale.extend(self.file.refilled.within(range.clone()));
+                let reads = self.work.reads.iter().filter(|read| read.locks_pages());
+                stale.extend(reads.filter_map(|read| intersection(&read.pages, &range)));
+            }
+        }
+        // The cluster decides the offset of an append. An asynchronous write that a truncation has overtaken extends the
+        // file, but not the kernel's size.
+        if write.is_append || write.path == WritePath::Direct && self.file.has_shrunk {
+            self.mark_stale();
+        }
+        self.raise_size_bound(range.end);
+        let invalidation = self.invalidate(stale, None);
+        let write = &mut self.work.writes[index];
+        write.state = State::Invalidating(invalidation);
+        write.since = self.clock.now;
+    }
+
+    pub(super) fn end_write(&mut self, call: CallId) {
+        let Some(write) = self
+            .work
+            .writes
+            .extract_if(.., |write| write.call == call)
+            .next()
+        else {
+            return;
+        };
+        // The kernel raises its size from now on. After a failure, it does so for the earlier parts of the same call.
+        match (write.path, write.state) {
+            (WritePath::Mapped, _) => {}
+            (_, State::Answered) => self.raise_size_bound(write.range.end),
+            _ => self.raise_size_bound(write.range.start),
+        }
+    }
+
+    /// The highest size that the reply to a write in flight can give the file.
+    pub(super) fn unanswered_write_end(&self) -> u64 {
+        let is_admitted = |write: &&Write| !matches!(write.state, State::Arrived { .. });
+        let writes = self.work.writes.iter().filter(is_admitted);
+        let raising = writes.filter(|write| write.path != WritePath::Mapped);
+        raising.map(|write| write.range.end).max().unwrap_or(0)
+    }
+
+    pub(super) fn advance_writes(&mut self) -> bool {
+        let actions = self.actions.len();
+        for index in 0..self.work.writes.len() {
+            match self.work.writes[index].state {
+                State::Arrived { may_be_zeroed } => self.admit(index, may_be_zeroed),
+                State::Invalidating(serial) => self.reply_if_invalidated(index, serial),
+                State::Storing | State::Answered | State::Refused => {}
+            }
+        }
+        self.actions.len() > actions
+    }
+
+    fn admit(&mut self, index: usize, mut may_be_zeroed: bool) {
+        let write = &self.work.writes[index];
+        let mut kept = vec![write.range.clone()];
+        for other in self
+            .work
+            .writes
+            .iter()
+            .filter(|other| other.conflicts_with(write))
+        {
+            match other.state {
+                State::Storing => return,
+                State::Invalidating(_) => drop(subtract(&mut kept, &other.range)),
+                _ => {}
+            }
+        }
+        if write.path == WritePath::Mapped {
+            return self.answer_write(index, State::Storing, Verdict::ProceedWith(kept));
+        }
+        // The reply would raise the size over the zeros. But the lookup may be waiting for this write's last page.
+        if self
+            .pending_zeroings()
+            .any(|zeros| zeros.start < write.range.end)
+            && !self.clock.is_due(write.since + deadlines::FILE_LOCK)
+        {
+            return;
+        }
+        if write.path == WritePath::Buffered {
+            may_be_zeroed |= self
+                .pending_zeroings()
+                .any(|zeros| overlap(&zeros, &write.range));
+            // This write holds the file's lock, so it is the last that they can have damaged.
+            self.forget_finished_zeroings();
+        }
+        if may_be_zeroed {
+            self.answer_write(index, State::Refused, Verdict::Refuse);
+        } else {
+            self.answer_write(index, State::Storing, Verdict::Proceed);
+        }
+    }
+
+    fn reply_if_invalidated(&mut self, index: usize, invalidation: Serial) {
+        let write = &self.work.writes[index];
+        let is_buffered = write.path == WritePath::Buffered;
+        // Before Linux 5.13, a buffered write keeps all its pages locked.
+        if self.is_invalidating(invalidation)
+            && !(is_buffered && self.clock.is_due(write.since + deadlines::ACKNOWLEDGEMENT))
+        {
+            return;
+        }
+        if is_buffered {
+            // The write has replaced that padding, or made it a hole.
+            self.file
+                .padding
+                .remove(&(0..write.range.end), invalidation);
+            // The kernel copies the next write only after this reply.
+            self.file.refilled = Default::default();
+            self.file.has_dropped =
+                !self.work.notifications.is_empty() || self.pending_zeroings().next().is_some();
+        }
+        self.answer_write(index, State::Answered, Verdict::Proceed);
+    }
+
+    fn answer_write(&mut self, index: usize, state: State, verdict: Verdict) {
+        self.work.writes[index].state = state;
+        self.answer(self.work.writes[index].call, verdict);
+    }
+}

@@ -1,0 +1,464 @@
+//! Programs on two machines share one open file. Each cell and size that they see must be one that the file has had since
+//! the last change that returned, and every call must end.
+
+mod kernel;
+mod mount;
+
+use super::schedule::{always, check, draw, one_in, preempt, sleep_ms, sometimes, spawn};
+use super::{History, KERNELS, Linux};
+use crate::coherence::driver::calls::Calls;
+use crate::coherence::file::{FileState, Need};
+use kernel::{Inode, Interrupted};
+use std::cell::{Cell as Shared, RefCell};
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use tokio::sync::{Mutex, watch};
+
+/// A part of a page. It holds the number of the write that filled it, and no program writes zero.
+type Cell = u8;
+
+const PAGE_CELLS: usize = 4;
+const PAGES: usize = 32;
+const FIRST_LEN: usize = 2 * PAGE_CELLS;
+const PROGRAMS_PER_MACHINE: usize = 3;
+const CALLS_PER_PROGRAM: usize = 6;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Call {
+    Read,
+    Splice,
+    Fstat,
+    SeekEnd,
+    BufferedWrite,
+    DirectWrite,
+    AsyncWrite,
+    Append,
+    Truncate,
+}
+
+const READS: &[Call] = &[
+    Call::Read,
+    Call::Read,
+    Call::Splice,
+    Call::Splice,
+    Call::Fstat,
+    Call::SeekEnd,
+];
+const CHANGES: &[Call] = &[
+    Call::BufferedWrite,
+    Call::DirectWrite,
+    Call::AsyncWrite,
+    Call::Append,
+    Call::Truncate,
+];
+
+const IMPLY_A_SIZE: &[Call] = &[Call::Append, Call::AsyncWrite, Call::Truncate];
+
+#[derive(Clone, Copy, Default)]
+struct Setup {
+    linux: Linux,
+    changes: &'static [Call],
+    /// Changes are made under a lock, and reads with or without it.
+    uses_lock: bool,
+    /// All truncations are to this size, which is not above the first.
+    truncates_to: Option<usize>,
+    stalls_dataservers: bool,
+    stops_mounts: bool,
+    starves_callers: bool,
+    preempts_before_size_check: bool,
+    is_detached: bool,
+    /// The checks allow nothing for the limits that the manual states.
+    is_exact: bool,
+}
+
+struct Cluster {
+    history: RefCell<History<Vec<Cell>>>,
+    file_lock: Mutex<()>,
+    changes: RefCell<Vec<Change>>,
+    /// Counts the changes that have returned.
+    clock: Shared<usize>,
+}
+
+/// A call that changes the file.
+struct Change {
+    machine: char,
+    call: Call,
+    cell: Cell,
+    returned_at: usize,
+}
+
+struct Machine {
+    name: char,
+    setup: Setup,
+    cluster: Rc<Cluster>,
+    other: RefCell<Weak<Machine>>,
+    inode: Inode,
+    core: RefCell<FileState>,
+    calls: Arc<Calls>,
+    stream: Mutex<()>,
+    acknowledged: watch::Sender<usize>,
+}
+
+fn start(setup: Setup) -> [Rc<Machine>; 2] {
+    let cluster = Rc::new(Cluster {
+        history: RefCell::new(History::new(vec![Cell::MAX; FIRST_LEN])),
+        file_lock: Mutex::default(),
+        changes: RefCell::default(),
+        clock: Shared::default(),
+    });
+    let machines = ['a', 'b'].map(|name| {
+        Rc::new(Machine {
+            name,
+            setup: Setup {
+                linux: KERNELS[draw(0..KERNELS.len())],
+                ..setup
+            },
+            cluster: cluster.clone(),
+            other: RefCell::default(),
+            inode: Inode::default(),
+            core: RefCell::default(),
+            calls: Arc::default(),
+            stream: Mutex::default(),
+            acknowledged: watch::Sender::new(0),
+        })
+    });
+    for (machine, other) in machines.iter().zip(machines.iter().rev()) {
+        machine.other.replace(Rc::downgrade(other));
+        machine.inode.size.set(FIRST_LEN);
+        let mut core = machine.core.borrow_mut();
+        core.raise_size_bound(machine.current().size);
+        core.handle_opened(machine.current().contents, false);
+    }
+    machines
+}
+
+impl Machine {
+    /// Whether one of these calls has run on this machine since `time`.
+    fn has_run(&self, calls: &[Call], time: usize) -> bool {
+        let changes = self.cluster.changes.borrow();
+        let mut recent = changes.iter().filter(|change| change.returned_at > time);
+        recent.any(|change| change.machine == self.name && calls.contains(&change.call))
+    }
+
+    fn check_interruption(&self, call: Call, began_at: usize) {
+        let Setup {
+            uses_lock,
+            is_exact,
+            changes,
+            ..
+        } = self.setup;
+        let is_race = !uses_lock
+            && changes.contains(&Call::Truncate)
+            && (self.has_run(&[Call::BufferedWrite], began_at)
+                || self.setup.truncates_to.is_none() && self.has_run(&[Call::Truncate], began_at));
+        let is_cached = matches!(call, Call::Read | Call::Splice | Call::BufferedWrite);
+        check(is_race && is_cached && !is_exact, || {
+            format!("{call:?} was interrupted")
+        });
+    }
+
+    async fn change(self: &Rc<Self>, call: Call) {
+        let cluster = &self.cluster;
+        let began_at = cluster.clock.get();
+        let number = cluster.changes.borrow().len();
+        let cell = number as Cell + 1;
+        let change = Change {
+            machine: self.name,
+            call,
+            cell,
+            returned_at: usize::MAX,
+        };
+        cluster.changes.borrow_mut().push(change);
+        let data =
+            vec![cell; draw(1..if call == Call::Append { PAGE_CELLS } else { 3 * PAGE_CELLS })];
+        self.trace(|| format!("{call:?} {data:?}"));
+        let result = match call {
+            Call::BufferedWrite => self.buffered_write(&data).await,
+            Call::DirectWrite | Call::AsyncWrite => {
+                self.direct_write(Some(0), &data, call == Call::AsyncWrite)
+                    .await
+            }
+            Call::Append => self.direct_write(None, &data, false).await,
+            _ => Ok(self
+                .truncate(
+                    self.setup
+                        .truncates_to
+                        .unwrap_or_else(|| draw(0..FIRST_LEN)),
+                )
+                .await),
+        };
+        if let Ok(version) = result {
+            // `fsync` holds the file's lock.
+            let _locked = self.inode.lock.lock().await;
+            self.wait_for_reply(version).await;
+            // Without a lock, the size that these imply can last until a revalidation.
+            if call == Call::Append
+                || IMPLY_A_SIZE.contains(&call) && !(self.setup.uses_lock || self.setup.is_exact)
+            {
+                self.revalidate(Need::Size).await;
+            }
+            cluster.history.borrow_mut().handle_returned(version);
+        } else {
+            self.check_interruption(call, began_at);
+        }
+        self.trace(|| format!("{call:?} {cell} has returned"));
+        cluster.clock.update(|time| time + 1);
+        cluster.changes.borrow_mut()[number].returned_at = cluster.clock.get();
+    }
+
+    async fn observe(self: &Rc<Self>, call: Call) {
+        let began_at = self.cluster.clock.get();
+        let horizon = self.cluster.history.borrow().horizon();
+        self.trace(|| format!("{call:?} since version {horizon}"));
+        let mut size = match call {
+            Call::SeekEnd => self.seek_end().await,
+            Call::Splice => 0,
+            _ => self.fstat().await,
+        };
+        let mut data = Vec::new();
+        let is_read = matches!(call, Call::Read | Call::Splice);
+        if is_read {
+            match self.splice().await {
+                Ok(found) => data = found,
+                Err(Interrupted) => return self.check_interruption(call, began_at),
+            }
+            size = data.len();
+        }
+        let history = self.cluster.history.borrow();
+        let states = &history.states[horizon..];
+        let describe = |defect| {
+            format!(
+                "{}: {call:?} has {defect}: {size} {data:?}, since version {horizon} {states:?}",
+                self.name
+            )
+        };
+        for (at, cell) in data.iter().enumerate() {
+            let changes = self.cluster.changes.borrow();
+            let is_being_written = changes
+                .iter()
+                .any(|change| change.cell == *cell && change.returned_at > began_at);
+            // As on a local disk, a truncation clears the rest of its page under a reader.
+            let is_cleared = *cell == 0 && self.has_run(&[Call::Truncate], began_at);
+            let is_right = is_being_written
+                || is_cleared
+                || states.iter().any(|state| state.get(at) == Some(cell));
+            check(is_right, || {
+                describe(if *cell == 0 { "zeros" } else { "old data" })
+            });
+        }
+        // The end of the file may be before the reader's position.
+        let is_right = states
+            .iter()
+            .any(|state| state.len() == size || is_read && state.len() < size);
+        let is_implied = self.has_run(IMPLY_A_SIZE, began_at);
+        let may_lag = call == Call::Splice && (self.setup.stalls_dataservers || is_implied);
+        check(is_right || may_lag && !self.setup.is_exact, || {
+            describe("a wrong size")
+        });
+    }
+
+    async fn run_program(self: Rc<Self>) {
+        for _ in 0..CALLS_PER_PROGRAM {
+            if one_in(3) {
+                sleep_ms(1..30).await;
+            }
+            if one_in(2) {
+                self.observe(READS[draw(0..READS.len())]).await;
+                continue;
+            }
+            let mut _held = None;
+            if self.setup.uses_lock {
+                _held = Some(self.cluster.file_lock.lock().await);
+                self.revalidate(Need::Lock).await;
+                self.observe(READS[draw(0..READS.len())]).await;
+            }
+            self.change(self.setup.changes[draw(0..self.setup.changes.len())])
+                .await;
+        }
+    }
+}
+
+async fn race(setup: Setup) {
+    let machines = start(setup);
+    let programs = machines.iter().cycle().take(2 * PROGRAMS_PER_MACHINE);
+    for program in Vec::from_iter(programs.map(|machine| spawn(machine.clone().run_program()))) {
+        program.await.ok();
+    }
+    sleep_ms(10_000..10_001).await;
+    for machine in &machines {
+        check(machine.core.borrow().is_idle(), || {
+            format!("work is left: {:?}", machine.core)
+        });
+        for call in [Call::Splice, Call::SeekEnd, Call::Read] {
+            machine.observe(call).await;
+        }
+    }
+}
+
+fn with(changes: &'static [Call]) -> Setup {
+    Setup {
+        changes,
+        ..Setup::default()
+    }
+}
+
+#[test]
+fn a_change_is_visible_when_its_call_returns() {
+    always(|| race(with(CHANGES)));
+}
+
+#[test]
+fn a_lock_holder_sees_the_last_change_and_no_call_fails() {
+    always(|| {
+        race(Setup {
+            uses_lock: true,
+            ..with(CHANGES)
+        })
+    });
+}
+
+#[test]
+fn no_call_fails_with_direct_writes_and_truncations_to_one_size() {
+    let changes = &[
+        Call::DirectWrite,
+        Call::AsyncWrite,
+        Call::Append,
+        Call::Truncate,
+    ];
+    always(|| {
+        race(Setup {
+            truncates_to: Some(1),
+            ..with(changes)
+        })
+    });
+}
+
+#[test]
+fn no_call_fails_without_truncations() {
+    always(|| {
+        race(with(&[
+            Call::BufferedWrite,
+            Call::DirectWrite,
+            Call::AsyncWrite,
+            Call::Append,
+        ]))
+    });
+}
+
+#[test]
+fn stalled_dataservers_leave_no_old_page_and_no_hung_call() {
+    always(|| {
+        race(Setup {
+            stalls_dataservers: true,
+            ..with(CHANGES)
+        })
+    });
+}
+
+#[test]
+fn a_dirty_page_undoes_no_direct_write() {
+    always(|| async {
+        let [machine, _other] = start(Setup::default());
+        let mapper = machine.clone();
+        let stores = spawn(async move {
+            for at in (0..FIRST_LEN).step_by(2) {
+                assert!(mapper.store(at, 1).await.is_ok());
+                preempt().await;
+            }
+        });
+        for at in (1..FIRST_LEN).step_by(2) {
+            assert!(
+                machine
+                    .direct_write(Some(at), &[2], one_in(2))
+                    .await
+                    .is_ok()
+            );
+        }
+        stores.await.ok();
+        machine.drop_pages(0..PAGES).await;
+        let file = machine.cluster.history.borrow().last().clone();
+        check(file == [1, 2].repeat(FIRST_LEN / 2), || {
+            format!("a write is lost: {file:?}")
+        });
+    });
+}
+
+#[test]
+fn counterexample_a_stopped_mount_shows_the_old_state() {
+    sometimes("old data", || {
+        race(Setup {
+            stops_mounts: true,
+            ..with(CHANGES)
+        })
+    });
+}
+
+#[test]
+fn counterexample_a_starved_caller_raises_the_size_over_padding() {
+    sometimes("zeros", || {
+        race(Setup {
+            starves_callers: true,
+            ..with(CHANGES)
+        })
+    });
+}
+
+#[test]
+fn counterexample_a_splice_ends_early_behind_a_stalled_read() {
+    let setup = Setup {
+        stalls_dataservers: true,
+        is_exact: true,
+        uses_lock: true,
+        ..with(&[Call::DirectWrite, Call::Truncate])
+    };
+    sometimes("Splice has a wrong size", || race(setup));
+}
+
+#[test]
+fn counterexample_a_splice_ends_at_the_size_that_a_local_call_implies() {
+    sometimes("Splice has a wrong size", || {
+        race(Setup {
+            is_exact: true,
+            ..with(&[Call::AsyncWrite, Call::Truncate])
+        })
+    });
+}
+
+#[test]
+fn counterexample_a_buffered_write_races_with_a_truncation() {
+    let setup = Setup {
+        is_exact: true,
+        ..with(&[Call::BufferedWrite, Call::Truncate])
+    };
+    sometimes("BufferedWrite was interrupted", || race(setup));
+}
+
+#[test]
+fn counterexample_a_read_races_with_truncations_on_two_machines() {
+    sometimes("Read was interrupted", || {
+        race(Setup {
+            is_exact: true,
+            ..with(&[Call::Truncate])
+        })
+    });
+}
+
+#[test]
+fn counterexample_a_read_takes_the_last_page_before_an_append() {
+    sometimes("zeros", || {
+        race(Setup {
+            preempts_before_size_check: true,
+            ..with(&[Call::Append])
+        })
+    });
+}
+
+#[test]
+fn counterexample_a_detached_mount_cannot_lower_the_size() {
+    sometimes("zeros", || {
+        race(Setup {
+            is_detached: true,
+            ..with(CHANGES)
+        })
+    });
+}
