@@ -19,7 +19,10 @@ step "script lints"
 scripts/gate/lint-scripts.sh
 step lints
 # The print macros panic if their output cannot be written. Use quarry_common::note! or writeln!.
-scripts/at-fixed-path.sh cargo clippy --locked --workspace --all-targets -- -D warnings -D clippy::print_stderr -D clippy::print_stdout
+# --all-targets omits the tests that need root.
+for targets in --all-targets --test='*'; do
+  scripts/at-fixed-path.sh cargo clippy --locked --workspace "$targets" -- -D warnings -D clippy::print_stderr -D clippy::print_stdout
+done
 step "licences, sources, duplicate versions"
 quarry_tool cargo-deny 0.19.0
 cargo deny --locked check bans licenses sources

@@ -29,23 +29,27 @@ done
 . scripts/env.sh
 [ "$PWD" -ef "$quarry_cache/source" ] || exec scripts/at-fixed-path.sh scripts/test.sh "$@"
 
-tier='' selection=(--workspace) targets=(--tests) arguments=()
+# The excluded crates have no tests, but --lib and --bins would link a binary for each.
+selection=(--workspace --exclude=quarry-{allocator,api-tests,csi,python,rig,simulator})
+# Unlike --tests, this includes the targets that `cargo test` omits.
+targets=(--lib --bins --test '*')
+tier='' arguments=() has_targets=false
 for argument in "$@"; do
   case $argument in
     --cluster) tier=cluster; continue ;;
-    # quarry-features makes one crate's tests use the dependencies that were built for the workspace.
-    -p | --package | --package=*) selection=(-p quarry-features) ;;
-    --lib | --bin | --bins | --test | --test=* | --tests) targets=() ;;
+    -p | --package | --package=*)
+      # quarry-features makes one crate's tests use the dependencies that were built for the workspace.
+      selection=(-p quarry-features)
+      [[ $* == *quarry-tests* ]] || targets=(--tests)
+      ;;
+    --lib | --bin | --bins | --test | --test=* | --tests) has_targets=true ;;
   esac
   arguments+=("$argument")
 done
-if [ $# = 0 ]; then
-  tier=quick
-  # These crates have no tests, but --lib and --bins would link a binary for each.
-  selection+=(--exclude=quarry-{allocator,api-tests,csi,python,rig,simulator})
-  targets=(--lib --bins --test integration --test simulation --test smoke)
-fi
-[ -z "$tier" ] || selection+=(--filterset "$(scripts/gate/tier.sh "$tier")")
+if $has_targets; then targets=(); fi
+if [ $# = 0 ]; then tier=quick targets=(--tests); fi
+filter=(--run-ignored all)
+[ -z "$tier" ] || filter+=(--filterset "$(scripts/gate/tier.sh "$tier")")
 # These variables make tests run for as long as the caller wants.
 export NEXTEST_PROFILE=default
 if [ -n "${QUARRY_SEEDS:-}${QUARRY_MODEL_SEEDS:-}${QUARRY_THRASH_SECONDS:-}" ]; then NEXTEST_PROFILE=soak; fi
@@ -75,7 +79,15 @@ report=target/nextest/$NEXTEST_PROFILE/junit.xml status=0
 rm -f "$report"
 # scripts/gate/long.sh names a file of its own, from which it continues.
 [ -n "${QUARRY_RESULTS:-}" ] || { export QUARRY_RESULTS=$quarry_cache/test-results && : >"$QUARRY_RESULTS"; }
-cargo nextest run --locked --config "$runner" "${selection[@]}" "${targets[@]}" "${arguments[@]}" "${skip_options[@]}" || status=$?
+if [ "$tier" = quick ]; then
+  unmarked=$(cargo nextest list --locked "${selection[@]}" --tests --filterset "not ($(scripts/gate/tier.sh quick))")
+  if [ -n "$unmarked" ]; then
+    printf "test: 'cargo test' would run these long or root-only tests, so mark them with #[ignore]:\n%s\n" "$unmarked" >&2
+    exit 1
+  fi
+fi
+cargo nextest run --locked --config "$runner" "${selection[@]}" "${targets[@]}" "${filter[@]}" "${arguments[@]}" \
+  "${skip_options[@]}" || status=$?
 if [ -f "$report" ]; then
   echo "the slowest tests:"
   sed -n 's/^ *<testcase name="\([^"]*\)" classname="\([^"@]*\)".* time="\([^"]*\)".*/\3 \2 \1/p' "$report" |

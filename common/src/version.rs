@@ -3,8 +3,8 @@
 //! The *feature level* is stored in the cluster's state. It selects the commands, formats and rules in use, so that
 //! servers of two releases can run side by side until the operator raises it.
 //!
-//! Levels 1 to 4 are released, and therefore frozen: replicas of different releases must reach the same state from the
-//! same log. Any new command, format or state machine rule needs level 5.
+//! Levels 1 to 5 are released, and therefore frozen: replicas of different releases must reach the same state from the
+//! same log. Any new command, format or state machine rule needs level 6.
 
 use crate::error::{Code, Error, Result};
 use serde::{Deserialize, Serialize};

@@ -578,6 +578,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: scripts/test.sh --cluster"]
     fn an_unmounted_directory_is_skipped_and_never_formatted() {
         let host = Host::new();
         host.run("mkdir a b && printf '%s\\n' \"/dev/a $PWD/a xfs\" \"/dev/b $PWD/b xfs\" >fstab");

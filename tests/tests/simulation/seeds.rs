@@ -165,6 +165,7 @@ fn a_seed_replays_exactly_with_or_without_its_logs() {
 
 mod long {
     #[test]
+    #[ignore = "slow: scripts/test.sh --long"]
     fn more_seeds_pass_and_so_do_those_that_have_found_faults() {
         let lines = include_str!("found.txt").lines();
         let found = lines.filter_map(|line| line.split(' ').next()?.parse().ok());

@@ -151,6 +151,7 @@ mod long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "slow: scripts/test.sh --long"]
     async fn a_distant_writer_gets_more_than_the_usual_window_in_flight() {
         let (server, address) = server(&data());
         let relay = Relay::start(address, Duration::from_millis(40));

@@ -30,6 +30,7 @@ fn bytes_read<T>(work: impl FnOnce() -> T) -> (T, u64) {
 }
 
 #[tokio::test]
+#[ignore = "slow: scripts/test.sh --long"]
 async fn a_start_a_read_and_a_listing_read_little_of_a_million_small_chunks() {
     let dir = formatted();
     let mut disk = open(&dir);

@@ -41,6 +41,7 @@ impl Drop for Host {
 }
 
 #[test]
+#[ignore = "needs root: scripts/test.sh --cluster"]
 fn a_directory_at_or_below_an_unmounted_mount_point_is_not_new() {
     let host = Host::new();
     host.run(
@@ -62,6 +63,7 @@ fn a_directory_at_or_below_an_unmounted_mount_point_is_not_new() {
 }
 
 #[test]
+#[ignore = "needs root: scripts/test.sh --cluster"]
 fn a_link_into_an_unmounted_file_system_is_not_new() {
     let host = Host::new();
     host.run("ln -s unmounted/quarry link");
@@ -72,6 +74,7 @@ fn a_link_into_an_unmounted_file_system_is_not_new() {
 }
 
 #[test]
+#[ignore = "needs root: scripts/test.sh --cluster"]
 fn a_used_or_read_only_directory_is_not_new() {
     let host = Host::new();
     host.run("mkdir used read-only && touch used/file && mount -t tmpfs -o ro none read-only");
@@ -82,6 +85,7 @@ fn a_used_or_read_only_directory_is_not_new() {
 }
 
 #[test]
+#[ignore = "needs root: scripts/test.sh --cluster"]
 fn the_servers_own_directory_is_left_alone() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join(SERVER_DIRECTORY).join("identity.pem");
@@ -98,6 +102,7 @@ fn the_servers_own_directory_is_left_alone() {
 }
 
 #[tokio::test]
+#[ignore = "needs root: scripts/test.sh --cluster"]
 async fn a_disk_fails_when_a_file_system_is_mounted_over_it() {
     let host = Host::new();
     host.run("mkdir real");
@@ -115,6 +120,7 @@ async fn a_disk_fails_when_a_file_system_is_mounted_over_it() {
 }
 
 #[test]
+#[ignore = "needs root: scripts/test.sh --cluster"]
 fn subvolumes_of_a_real_btrfs_count_its_space_once() {
     let host = Host::new();
     host.run(
@@ -137,6 +143,7 @@ fn subvolumes_of_a_real_btrfs_count_its_space_once() {
 }
 
 #[tokio::test]
+#[ignore = "needs root: scripts/test.sh --cluster"]
 async fn only_data_counts_as_used_and_a_chunk_grows_until_the_reserve() {
     const FLUSHED: usize = 2 << 20;
     let host = Host::new();
@@ -169,6 +176,7 @@ async fn only_data_counts_as_used_and_a_chunk_grows_until_the_reserve() {
 }
 
 #[tokio::test]
+#[ignore = "needs root: scripts/test.sh --cluster"]
 async fn the_trash_goes_only_if_that_lets_a_write_succeed_and_never_during_a_hold() {
     let host = Host::new();
     host.run("mkdir small && mount -t tmpfs -o size=400m none small");
@@ -213,6 +221,7 @@ async fn the_trash_goes_only_if_that_lets_a_write_succeed_and_never_during_a_hol
 }
 
 #[tokio::test]
+#[ignore = "needs root: scripts/test.sh --cluster"]
 async fn the_trash_is_emptied_before_clients_of_another_disk_run_out_of_space() {
     let host = Host::new();
     host.run("mkdir small && mount -t tmpfs -o size=400m none small");

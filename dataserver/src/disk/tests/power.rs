@@ -10,6 +10,7 @@ fn run(command: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: scripts/test.sh --cluster"]
 async fn a_power_cut_loses_nothing_that_was_acknowledged() {
     let place = tempfile::tempdir().unwrap();
     let image = place.path().join("image");
@@ -78,6 +79,7 @@ async fn a_power_cut_loses_nothing_that_was_acknowledged() {
 
 /// Such a disk has no other way to reclaim space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: scripts/test.sh --cluster"]
 async fn a_full_disk_reclaims_segments_whose_chunks_are_all_deleted() {
     let place = tempfile::tempdir().unwrap();
     let mount = place.path().join("mount");
@@ -115,6 +117,7 @@ async fn a_full_disk_reclaims_segments_whose_chunks_are_all_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: scripts/test.sh --cluster"]
 async fn a_full_disk_keeps_its_index_and_serves_once_space_is_freed() {
     let place = tempfile::tempdir().unwrap();
     let mount = place.path().join("mount");

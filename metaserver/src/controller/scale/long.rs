@@ -33,6 +33,7 @@ fn check_even(site: &Site) {
 }
 
 #[test]
+#[ignore = "slow: scripts/test.sh --long"]
 fn a_large_site_is_even_and_its_events_are_cheap() {
     for hosts in [50, 500] {
         let mut site = Site::new(hosts, 12, 25, "6+3");

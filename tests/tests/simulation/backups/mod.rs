@@ -437,6 +437,7 @@ fn a_year_of_schedules_keeps_what_its_rule_promises_and_reports_every_gap() {
 
 mod long {
     #[test]
+    #[ignore = "slow: scripts/test.sh --long"]
     fn more_years_of_backups_pass() {
         let test =
             "backups::a_year_of_schedules_keeps_what_its_rule_promises_and_reports_every_gap";

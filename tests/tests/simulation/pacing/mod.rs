@@ -114,6 +114,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "slow: scripts/test.sh --long"]
     fn the_rates_hold_on_a_large_site() {
         check_filling(500);
         check_conversion(500, None, MINUTE / 3);

@@ -358,6 +358,7 @@ fn random_changes_keep_every_fragment_in_its_position() {
 
 mod long {
     #[test]
+    #[ignore = "slow: scripts/test.sh --long"]
     fn many_random_changes_keep_every_fragment_in_its_position() {
         (2..60).for_each(super::walk);
     }

@@ -202,6 +202,7 @@ fn replica_changes_amid_random_failures_lose_nothing() {
 
 mod long {
     #[test]
+    #[ignore = "slow: scripts/test.sh --long"]
     fn many_replica_changes_lose_nothing() {
         (3..40).for_each(super::walk);
     }

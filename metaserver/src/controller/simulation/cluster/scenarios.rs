@@ -236,6 +236,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "slow: scripts/test.sh --long"]
     fn three_disks_grow_to_a_thousand_and_stay_even() {
         let mut cluster = Cluster::new(1, 64, &[(1, &[4]), (2, &[4]), (3, &[4])]);
         grow(&mut cluster, 10, [4; 10]);

@@ -107,6 +107,7 @@ fn random_changes_lose_nothing_and_end_as_even_as_the_failure_domains_allow() {
 
 mod long {
     #[test]
+    #[ignore = "slow: scripts/test.sh --long"]
     fn many_random_changes_lose_nothing() {
         (3..100).for_each(super::walk);
     }

@@ -302,6 +302,7 @@ fn a_full_cluster_gives_up_all_that_it_may_and_no_more() {
 
 mod long {
     #[test]
+    #[ignore = "slow: scripts/test.sh --long"]
     fn three_hundred_seeds_pass_with_full_disks() {
         super::check_seeds(5..=300);
     }

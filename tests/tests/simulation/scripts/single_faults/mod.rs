@@ -267,11 +267,13 @@ mod long {
     use super::{rows, run_rows};
 
     #[test]
+    #[ignore = "slow: scripts/test.sh --long"]
     fn every_row_passes_under_load() {
         run_rows(0..rows().len());
     }
 
     #[test]
+    #[ignore = "slow: scripts/test.sh --long"]
     fn every_row_passes_on_an_idle_cluster() {
         run_rows(rows().len()..2 * rows().len());
     }

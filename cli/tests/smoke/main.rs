@@ -1,5 +1,7 @@
 //! A real cluster through the everyday commands. These tests need no root, and nothing but the binary.
 
+mod versions;
+
 use anyhow::{Result, ensure};
 use quarry_tests::compare::assert_same;
 use quarry_tests::mounts::Mount;
@@ -96,6 +98,7 @@ fn get_defaults_to_the_current_directory_and_put_asks_for_a_destination() -> Res
 }
 
 #[test]
+#[ignore = "needs /dev/fuse: scripts/test.sh"]
 fn a_mount_and_the_commands_see_the_same_files() -> Result<()> {
     let site = Site::start()?;
     let mount = Mount::new(site.cluster.quarry(["mount"]), &site.at("mnt"))?;
