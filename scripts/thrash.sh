@@ -1,20 +1,20 @@
 #!/usr/bin/env bash
 # Runs the whole-system test once for each seed, and keeps the logs of the runs that fail. It needs root.
 #
-#   scripts/thrash.sh [--racing] FIRST [LAST]
+#   scripts/thrash.sh [--racing | --racing-on-6.1] FIRST [LAST]
 #
-# --racing runs only the short test in which clients race for the same files.
+# --racing runs only the short test in which clients race for the same files, and --racing-on-6.1 runs it on Linux 6.1.
 # QUARRY_THRASH_SECONDS is the duration of the faults in each run (default: 360). QUARRY_THRASH_ROUNDS, such as
 # Restore,PowerCut, restricts their kinds. docs/internals/thrasher.md describes the test.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 test=every_interface
-if [ "${1:-}" = --racing ]; then
-  test=racing::
-  shift
-fi
+case ${1:-} in
+  --racing) test=racing::clients && shift ;;
+  --racing-on-6.1) test=linux_6_1 && shift ;;
+esac
 if ! [[ $* =~ ^[0-9]+(\ [0-9]+)?$ ]]; then
-  echo "usage: $0 [--racing] FIRST [LAST]" >&2
+  echo "usage: $0 [--racing | --racing-on-6.1] FIRST [LAST]" >&2
   exit 2
 fi
 export QUARRY_THRASH_SECONDS=${QUARRY_THRASH_SECONDS:-360}

@@ -17,6 +17,11 @@ if ! [ -c /dev/fuse ] || ! (: <>/dev/fuse) 2>/dev/null || { [ "$(id -u)" != 0 ] 
   echo "a_mount_and_the_commands_see_the_same_files needs /dev/fuse, and root or fusermount3"
 fi
 
+# User-Mode Linux 6.1 has a fixed buffer for the processor's registers, which those of AMX exceed (HOST_FP_SIZE).
+if [ "$(uname -m)" != x86_64 ] || grep -qw amx_tile /proc/cpuinfo; then
+  echo "linux_6_1 needs an x86-64 processor without AMX"
+fi
+
 # The test needs 4 %, and other tests take some space meanwhile.
 read -r free total < <(stat --file-system --format '%a %b' "${TMPDIR:-/tmp}")
 if ((free * 100 < total * 8)); then

@@ -9,7 +9,7 @@ case ${1:-} in
   # Packet filters, loop file systems that lose power, skewed clocks, and tools that run on a mount.
   system)
     quarry_install iproute2 nftables xfsprogs btrfs-progs e2fsprogs util-linux procps faketime acl attr libcap2-bin fuse3 \
-      exfatprogs exfat-fuse tzdata curl openssl python3
+      util-linux-extra exfatprogs exfat-fuse tzdata curl openssl python3
     ;;
   # --workspace selects the features of the dependencies that the tests need.
   binary) cargo build --locked --workspace --bin quarry ;;
@@ -17,5 +17,6 @@ case ${1:-} in
   workspace) cargo build --locked --workspace ;;
   nbd) quarry_install qemu-utils libnbd-bin fio ;;
   kerberos) quarry_install krb5-kdc krb5-admin-server krb5-user tcpdump ;;
-  *) echo "usage: $0 system | binary | workspace | nbd | kerberos" >&2 && exit 2 ;;
+  guest) quarry_install user-mode-linux kmod busybox-static ;;
+  *) echo "usage: $0 system | binary | workspace | nbd | kerberos | guest" >&2 && exit 2 ;;
 esac

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs what the long tests in tests/platform need, once per machine: Kubernetes, Helm, csi-sanity, the CSI
-# sidecars, a guest kernel with NFS, Samba, and the tools for encrypted disks.
+# sidecars, NFS, Samba, and the tools for encrypted disks.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 # shellcheck source=scripts/env.sh
@@ -13,7 +13,7 @@ if ! [ -e $policy ]; then
   trap 'quarry_as_root rm $policy' EXIT
 fi
 quarry_install containerd runc containernetworking-plugins buildah busybox-static etcd-server dnsmasq-base openssl \
-  user-mode-linux kmod nfs-kernel-server samba samba-vfs-modules smbclient fscrypt cryptsetup-bin
+  nfs-kernel-server samba samba-vfs-modules smbclient fscrypt cryptsetup-bin
 
 root=$quarry_cache/platform
 export PATH=$PATH:$root/bin CGO_ENABLED=0 GOBIN=$root/bin

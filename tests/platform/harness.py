@@ -35,15 +35,8 @@ def eventually(check, seconds=180):
 
 def in_guest(script, folder):
     """Runs a script in User-Mode Linux. Its last line must be "passed"."""
-    assert os.environ["ENCLOSED"], "the guest kernel can write to every file"
-    init = folder / "init"
-    init.write_text(
-        f"#!/bin/bash\nexport PATH={os.environ['PATH']}\ncd {folder}\n{HERE}/{script} >output 2>&1\nbusybox poweroff -f\n"
-    )
-    init.chmod(0o755)
-    kernel = ["linux.uml", "mem=1500M", "rootfstype=hostfs", "rw", f"init={init}", "con=null", "con0=null,fd:1"]
-    subprocess.run(kernel, stdin=subprocess.DEVNULL, start_new_session=True, timeout=900)
-    output = (folder / "output").read_text()
+    assert os.environ["ENCLOSED"], "the scripts change files in /etc"
+    output = run(HERE / "guest.sh", HERE / script, cwd=folder, timeout=900)
     assert output.endswith("passed\n"), output[-4000:]
 
 

@@ -47,11 +47,11 @@ def claim(name, **spec):
     apply("PersistentVolumeClaim", name, resources={"requests": {"storage": "32Mi"}}, **spec)
 
 
-def helm(action, *values, wait=True, **options):
+def helm(action, *values, wait=True, chart=CHART, **options):
     usual = (f"image={IMAGE}", "singleNode=true", "s3.count=1", f"csi.kubeletDir={os.environ['ENCLOSED']}/kubelet")
     usual += tuple(f"csi.sidecars.{name}=localhost/{name}:test" for name in ("provisioner", "resizer"))
     flags = ["--wait"] if wait else []
-    return run("helm", action, "quarry", CHART, *flags, "--timeout=8m", "--set", ",".join(usual + values), **options)
+    return run("helm", action, "quarry", chart, *flags, "--timeout=8m", "--set", ",".join(usual + values), **options)
 
 
 def add_disks(count):

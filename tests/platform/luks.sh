@@ -1,17 +1,11 @@
 #!/bin/bash
 # Runs in User-Mode Linux, which has dm-crypt: servers recognize ext4 and btrfs on LUKS, and a closed volume.
 set -euxo pipefail
-[ $PPID = 1 ]
 export HOME=/run QUARRY_CLUSTER=/run/site/client.toml DM_DISABLE_UDEV=1
-mount -t proc proc /proc
 grep -q 'User Mode Linux' /proc/cpuinfo
-mount -t sysfs sys /sys
-for dir in /run /mnt; do mount -t tmpfs tmpfs $dir; done
-mkdir /run/lib /mnt/{ext4,btrfs,closed}
-ln -s /usr/lib/uml/modules /run/lib/modules
-modprobe -d /run -a loop aes_generic cbc ecb xts hmac sha256_generic dm-crypt btrfs
-ip link set lo up
-hostname localhost
+mount -t tmpfs tmpfs /mnt
+mkdir /mnt/{ext4,btrfs,closed}
+modprobe -d /run -a aes_generic cbc ecb xts hmac sha256_generic dm-crypt btrfs
 
 head -c 32 /dev/urandom >/run/key
 for kind in ext4 btrfs; do

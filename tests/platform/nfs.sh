@@ -1,19 +1,13 @@
 #!/bin/bash
 # Runs in User-Mode Linux: exports a mount through the kernel's NFS server, and uses it with the kernel's client.
 set -euxo pipefail
-[ $PPID = 1 ]
 work=$PWD
 export HOME=/run QUARRY_CLUSTER=/run/dev/client.toml
-mount -t proc proc /proc
 grep -q 'User Mode Linux' /proc/cpuinfo
-mount -t sysfs sys /sys
-for dir in /run /mnt /srv /var/lib/nfs; do mount -t tmpfs tmpfs $dir; done
-mkdir -p /run/{lib,rpcbind,many} /srv/share /mnt/{3,4.2,other} /var/lib/nfs/v4recovery
+for dir in /mnt /srv /var/lib/nfs; do mount -t tmpfs tmpfs $dir; done
+mkdir -p /run/{rpcbind,many} /srv/share /mnt/{3,4.2,other} /var/lib/nfs/v4recovery
 touch /var/lib/nfs/{etab,rmtab}
-ln -s /usr/lib/uml/modules /run/lib/modules
-modprobe -d /run -a fuse nfsd nfsv3 nfsv4
-ip link set lo up
-hostname localhost
+modprobe -d /run -a nfsd nfsv3 nfsv4
 mount -t nfsd nfsd /proc/fs/nfsd
 # Debian's manage-gids would discard the client's groups.
 mount --bind /dev/null /etc/nfs.conf

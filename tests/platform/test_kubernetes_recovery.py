@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 
 import kube
@@ -66,6 +67,16 @@ def test_guard_waits_for_a_metaserver_but_lets_a_failed_upgrade_roll_back():
     run("helm", "rollback", "quarry", "--wait")
     assert authority() == key and field(".data", "secret/quarry-csi") != issued
     assert "Delete=false" in field(".metadata.annotations", "pvc/data-quarry-dataserver-2")
+
+
+def test_guard_of_a_chart_with_too_low_a_level_is_replaced_by_the_next_chart(tmp_path):
+    # As in release 0.5.0.
+    old = shutil.copytree(kube.CHART, tmp_path / "chart")
+    run("sed", "-i", 's/feature-level: .*/feature-level: "4"/', old / "Chart.yaml")
+    run("helm", "upgrade", "quarry", old, "--reuse-values", "--no-hooks", "--wait")
+    helm("upgrade", chart=old, fails=True)
+    wait_for_log(HOOK, "supports only level 4")
+    helm("upgrade")
 
 
 def test_guard_refuses_to_shrink_on_every_path():

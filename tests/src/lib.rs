@@ -14,6 +14,7 @@ pub mod drill;
 pub mod erasure;
 mod faults;
 pub mod generator;
+pub mod guest;
 pub mod hdfs;
 pub mod hosts;
 pub mod load;

@@ -33,6 +33,11 @@ impl Release {
         version: "0.4.0",
         level: 4,
     };
+    /// Release 0.5.0.
+    pub const V0_5: Release = Release {
+        version: "0.5.0",
+        level: 5,
+    };
 
     /// Its binary, which `scripts/setup/release.sh` builds.
     pub fn binary(self) -> Result<PathBuf> {
@@ -58,6 +63,7 @@ macro_rules! for_each_release {
         $crate::for_each_release!(@ from_0_2 V0_2 $($name)*);
         $crate::for_each_release!(@ from_0_3 V0_3 $($name)*);
         $crate::for_each_release!(@ from_0_4 V0_4 $($name)*);
+        $crate::for_each_release!(@ from_0_5 V0_5 $($name)*);
     };
     (@ $module:ident $release:ident $($name:ident)*) => {
         mod $module {$(

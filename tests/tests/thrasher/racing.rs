@@ -68,6 +68,11 @@ fn clients_see_only_what_a_shared_file_has_held() -> Result<()> {
     })
 }
 
+#[test]
+fn the_racers_pass_on_linux_6_1() -> Result<()> {
+    quarry_tests::guest::run(&["racing::clients_see_only"])
+}
+
 impl Racing<'_> {
     fn play(&mut self, round: Round) -> Result<()> {
         let drill = &mut *self.drill;

@@ -6,6 +6,7 @@ mod delegations;
 mod faults;
 mod idle;
 mod large;
+mod linux_6_1;
 mod locks;
 mod memory;
 mod model;

@@ -10,6 +10,7 @@ use quarry_tests::processes::{Net, Processes};
 use quarry_tests::releases::Release;
 use quarry_tests::run::{feed, ok, quarry, tool, wait_until};
 use rustix::fs::{Mode, OFlags, open};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
 use std::process::Command;
@@ -171,6 +172,33 @@ fn stored_uploads_continue_and_coalesced_writes_share_their_chunk() -> Result<()
     let chunk = |extent: usize| &located["extents"][extent]["chunk"];
     ensure!(chunk(0) == chunk(2) && chunk(0) != chunk(1), "{located}");
     fixture.contents.run(&["finish_uploads"])
+}
+
+#[test]
+fn a_stored_cursor_continues_and_a_spread_file_outlives_two_servers() -> Result<()> {
+    let mut fixture = Fixture::start(Release::V0_5)?;
+    let cluster = &mut fixture.cluster;
+    finalize(cluster, Release::V0_5)?;
+    let watch = ["watch", "/lab", "--cursor", "indexer", "--once"];
+    let changes = String::from_utf8(cluster.ok(watch)?.stdout)?;
+    ensure!(changes.lines().count() == 2, "{changes}");
+    ensure!(
+        changes.contains("seen -> renamed") && changes.contains("800 unseen"),
+        "{changes}"
+    );
+    ensure!(cluster.ok(watch)?.stdout.is_empty());
+
+    let located = cluster.json(&["locate", "/lab/spread"])?;
+    let extents = located["extents"].as_array().into_iter().flatten();
+    let replicas = extents
+        .filter_map(|extent| extent["replicas"].as_array())
+        .flatten();
+    let servers = BTreeSet::from_iter(replicas.map(|replica| replica["server"].as_u64()));
+    ensure!(servers.len() == 6, "{located}");
+    let whole = cluster.ok(["cat", "/lab/spread"])?.stdout;
+    cluster.kill_all(&["dataserver-1", "dataserver-2"])?;
+    ensure!(cluster.ok(["cat", "/lab/spread"])?.stdout == whole);
+    Ok(())
 }
 
 fn restore_from_the_archive(release: Release) -> Result<()> {

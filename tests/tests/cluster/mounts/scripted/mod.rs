@@ -40,6 +40,12 @@ scripted! { "sizes.py":
     a_seek_finds_no_size_from_before_a_truncation
 }
 
+scripted! { "io_paths.py":
+    every_kind_of_io_sees_the_others
+    a_new_file_stays_in_the_page_cache
+    a_rename_commits_a_store_to_a_page_that_was_never_read
+}
+
 scripted! { "sharing.py":
     a_write_never_follows_a_stale_name
     a_removed_tree_takes_no_data
@@ -66,6 +72,7 @@ scripted! { "restore.py": a_restore_fails_all_that_was_open }
 
 scripted! { "restarts.py":
     a_takeover_keeps_everything
+    a_takeover_keeps_the_queue_of_an_existing_directory
     a_crash_fails_only_what_it_lost
     a_crash_reports_queued_changes
     a_lock_outlasts_a_slow_restart
@@ -99,21 +106,23 @@ mod long {
 
     scripted! { "costs.py": no_everyday_call_costs_more_than_before }
 
-    #[test]
-    fn a_takeover_from_0_4_keeps_open_files_and_locks() -> Result<()> {
-        run(
-            "restarts.py",
-            "a_takeover_keeps_everything",
-            &Release::V0_4.binary()?,
-        )
+    macro_rules! takeovers {
+        ($module:ident $release:ident: $($name:ident)*) => {
+            mod $module {
+                use super::*;
+                $(#[test]
+                fn $name() -> Result<()> {
+                    run("restarts.py", stringify!($name), &Release::$release.binary()?)
+                })*
+            }
+        };
     }
 
-    #[test]
-    fn a_takeover_from_0_4_keeps_buffered_writes() -> Result<()> {
-        run(
-            "restarts.py",
-            "a_takeover_keeps_buffered_writes",
-            &Release::V0_4.binary()?,
-        )
+    takeovers! { from_0_4 V0_4: a_takeover_keeps_everything a_takeover_keeps_buffered_writes }
+
+    takeovers! { from_0_5 V0_5:
+        a_takeover_keeps_everything
+        a_takeover_keeps_buffered_writes
+        a_takeover_keeps_the_queue_of_an_existing_directory
     }
 }

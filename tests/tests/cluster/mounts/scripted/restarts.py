@@ -109,6 +109,30 @@ def a_takeover_keeps_buffered_writes():
     check_buffered_writes(here, mount("there"), opened(here / "file"), "file")
 
 
+def a_takeover_keeps_the_queue_of_an_existing_directory():
+    quarry("mkdir", "/old")
+    quarry("touch", *(f"/old/{number}" for number in range(21)))
+    here = mount("here", "writeback=60", os.environ["QUARRY_BEFORE"])
+    for number in range(20):
+        (here / f"old/{number}").unlink()
+
+    # Asking commits the queue, so the changes that the takeover must keep follow it.
+    def counts():
+        return [int(count) for count in os.getxattr(here, "system.quarry.mount.writeback").split()]
+
+    assert counts()[0] > 0, "the mount queues nothing in this directory"
+    until(lambda: counts()[0] == counts()[1])
+    expected = {f"new-{number}": os.urandom(1000 * number) for number in range(20)}
+    for name, data in expected.items():
+        (here / "old/temporary").write_bytes(data)
+        (here / "old/temporary").rename(here / "old" / name)
+    (here / "old/20").unlink()
+    take_over(here)
+    os.fsync(os.open(here / "old", os.O_RDONLY))
+    for place in (mount("there"), here):
+        assert {path.name: path.read_bytes() for path in (place / "old").iterdir()} == expected
+
+
 def a_takeover_keeps_everything():
     first = os.environ["QUARRY_BEFORE"]
     here, there = mount("here", "writeback=60", first), mount("there")

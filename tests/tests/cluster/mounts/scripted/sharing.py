@@ -1,5 +1,6 @@
 """What programs on several machines may rely on."""
 
+import contextlib
 import fcntl
 import mmap
 import os
@@ -143,6 +144,14 @@ def only_one_machine_writes_an_lmdb_environment():
         assert is_locked(there / table, join)
         os.open(there / data, os.O_RDONLY)
         assert not is_locked(there / table, join)
+        # A writer locks first, so beside that reader it shows itself only when it opens the data file.
+        join(opened(there / table))
+        with contextlib.suppress(BlockingIOError):
+            opened(there / data)
+            raise AssertionError("a second machine has opened the environment for writing")
+        os.close(file)
+        opened(there / data)
+        assert is_locked(here / table, join)
     join(opened(here / "other-lock"))
     assert not is_locked(there / "other-lock", join)
 

@@ -1,0 +1,115 @@
+"""On one machine, all ways to read and write a file see each other at once, as on a local disk."""
+
+import contextlib
+import mmap
+import os
+import random
+import subprocess
+
+from rig import mount, opened, quarry, run
+
+PAGE = mmap.PAGESIZE
+MAPPED = 3 * PAGE
+
+FLAGS = {
+    "read-only": os.O_RDONLY,
+    "read-write": os.O_RDWR,
+    "write-only": os.O_WRONLY,
+    "appending": os.O_WRONLY | os.O_APPEND,
+    "reading and appending": os.O_RDWR | os.O_APPEND,
+    "direct": os.O_RDWR | os.O_DIRECT,
+    "direct write-only": os.O_WRONLY | os.O_DIRECT,
+}
+
+
+class File:
+    """A file with a descriptor of each kind and a shared mapping, and the bytes that it must hold."""
+
+    def __init__(self, path, draw, resources):
+        self.draw = draw
+        self.model = bytearray(draw.randbytes(MAPPED))
+        self.files = {}
+        for kind in draw.sample(list(FLAGS), len(FLAGS)):
+            self.files[kind] = os.open(path, FLAGS[kind] | os.O_CREAT)
+            resources.callback(os.close, self.files[kind])
+        os.write(self.files["write-only"], self.model)
+        self.mapping = resources.enter_context(mmap.mmap(self.files["read-write"], MAPPED))
+
+    def kind_other_than(self, mode):
+        return self.draw.choice([kind for kind, flags in FLAGS.items() if flags & os.O_ACCMODE != mode])
+
+    def part_below(self, end):
+        start = self.draw.randrange(end)
+        return start, min(end, start + self.draw.choice([1, 100, PAGE, 2 * PAGE]))
+
+    def record(self, start, data):
+        self.model = self.model.ljust(start, b"\0")
+        self.model[start : start + len(data)] = data
+
+    def store(self):
+        start, end = self.part_below(min(MAPPED, len(self.model)))
+        self.mapping[start:end] = self.model[start:end] = self.draw.randbytes(end - start)
+        return start, end
+
+    def load(self):
+        end = min(MAPPED, len(self.model))
+        assert self.mapping[:end] == self.model[:end], "the mapping has wrong bytes"
+
+    def write(self):
+        kind = self.kind_other_than(os.O_RDONLY)
+        start, end = self.part_below(MAPPED)
+        data = self.draw.randbytes(end - start)
+        assert os.pwrite(self.files[kind], data, start) == len(data)
+        self.record(len(self.model) if FLAGS[kind] & os.O_APPEND else start, data)
+        return kind, start, end
+
+    def read(self):
+        kind = self.kind_other_than(os.O_WRONLY)
+        assert os.pread(self.files[kind], len(self.model) + 1, 0) == self.model, f"the {kind} descriptor reads wrong bytes"
+        return kind
+
+    def truncate(self):
+        size = self.draw.randrange(1, MAPPED)
+        os.ftruncate(self.files[self.kind_other_than(os.O_RDONLY)], size)
+        self.model = self.model[:size].ljust(size, b"\0")
+        return size
+
+    def sync(self):
+        os.fsync(self.files[self.kind_other_than(os.O_RDONLY)])
+
+
+def every_kind_of_io_sees_the_others():
+    calls = [File.store, File.write] * 3 + [File.load, File.read, File.truncate, File.sync]
+    for option in ("defaults", "writeback", "strict"):
+        place = mount(option, option)
+        for seed in range(int(os.environ.get("QUARRY_SEEDS", 8))):
+            draw, name = random.Random(f"{option} {seed}"), f"{option}-{seed}"
+            history = []
+            try:
+                with contextlib.ExitStack() as resources:
+                    file = File(place / name, draw, resources)
+                    for call in [*draw.choices(calls, k=40), File.sync]:
+                        history.append((call.__name__, call(file)))
+                assert quarry("cat", f"/{name}") == file.model, "the cluster has wrong bytes"
+            except AssertionError as error:
+                raise AssertionError(f"{name}: {error}, after {history}") from None
+
+
+def a_new_file_stays_in_the_page_cache():
+    path = mount("here") / "file"
+    path.write_bytes(b"x" * MAPPED)
+    assert int(subprocess.check_output(["fincore", "--noheadings", "--output=PAGES", path])) == MAPPED // PAGE
+
+
+def a_rename_commits_a_store_to_a_page_that_was_never_read():
+    here = mount("here")
+    os.write(file := opened(here / "new"), b"x" * PAGE)
+    mapping = mmap.mmap(file, PAGE)
+    # A child would flush the descriptors that it inherits.
+    later = subprocess.Popen(["sh", "-c", 'read _; exec "$QUARRY" cat /published'], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    mapping[:] = b"y" * PAGE
+    os.rename(here / "new", here / "published")
+    assert later.communicate()[0] == b"y" * PAGE
+
+
+run(globals())
