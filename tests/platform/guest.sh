@@ -7,6 +7,7 @@
 set -euo pipefail
 
 # The guest's first process.
+# shellcheck disable=SC2317
 boot() {
   mount -t proc proc /proc
   mount -t sysfs sys /sys
@@ -26,7 +27,7 @@ boot() {
   ulimit -n 65536
   status=0
   TMPDIR=/run/tmp "$@" >"$work/output" 2>&1 </dev/null || status=$?
-  echo $status >"$work/status"
+  echo "$status" >"$work/status"
   sync "$work/output" "$work/status"
   # A full sync would wait for a mount that the command has left hanging.
   busybox poweroff -fn

@@ -63,8 +63,15 @@ def add_disks(count):
         apply("PersistentVolume", path.name, capacity={"storage": "100Gi"}, local={"path": str(path)}, **usual)
 
 
+def delete(*resources):
+    """Waits by uid. kubectl waits by name, and forever if a StatefulSet replaces the resource at the wrong moment."""
+    old = set(run("kubectl", "get", *resources, "--no-headers", "-o", "custom-columns=:.metadata.uid").split())
+    run("kubectl", "delete", "--wait=false", *resources)
+    eventually(lambda: old.isdisjoint(field(".items[*].metadata.uid", "pods,pvc").split()))
+
+
 def lose_volumes(*pods):
-    run("kubectl", "delete", *(f"pvc/data-{pod}" for pod in pods), *(f"pod/{pod}" for pod in pods))
+    delete(*(f"pvc/data-{pod}" for pod in pods), *(f"pod/{pod}" for pod in pods))
 
 
 def wait_for_log(resource, text):

@@ -98,7 +98,7 @@ def test_pods_write_through_restarts_an_upgrade_and_a_rollback(release):
     run("helm", "rollback", "quarry", "--wait", "--timeout=8m")
     servers = component("metaserver", "dataserver")
     addresses = set(field(".items[*].status.podIP", *servers).split())
-    run("kubectl", "delete", *servers)
+    kube.delete(*servers)
     wait_for_servers()
     assert len(set(field(".items[*].status.podIP", *servers).split()) - addresses) == 6
     shell("a", "touch /data/stop")

@@ -51,7 +51,7 @@ def test_guard_waits_for_a_metaserver_but_lets_a_failed_upgrade_roll_back():
     key, issued = authority(), field(".data", "secret/quarry-csi")
     # The pod stays down until the key is removed.
     run("kubectl", "patch", "secret/quarry-authority", "-p", '{"stringData": {"hold": "yes"}}')
-    run("kubectl", "delete", "pod", METASERVERS[0])
+    kube.delete("pod", METASERVERS[0])
     broken = ["metaserver.env.QUARRY_CACHE_MIB=junk", "dataserver.env.QUARRY_REPAIR_RATE_MIB=junk"]
     with ThreadPoolExecutor() as pool:
         upgrade = pool.submit(helm, "upgrade", *broken, wait=False)
@@ -129,7 +129,7 @@ def test_runbook_replaces_the_ca_for_good():
     follow("Replace the CA")
     wait_for_servers()
     run("kubectl", "replace", "-f-", input=stale)
-    run("kubectl", "delete", *component("metaserver"))
+    kube.delete(*component("metaserver"))
     wait_for_log(METASERVERS[0], "has a CA that was replaced")
     wait_for_servers()
     attempt = f"umask 077; echo '{stolen}' >/tmp/stolen.toml; quarry --cluster /tmp/stolen.toml ls /"
