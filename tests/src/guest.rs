@@ -4,6 +4,11 @@ use anyhow::{Result, ensure};
 use std::path::Path;
 use std::process::Command;
 
+/// Whether this process runs in the guest.
+pub fn is_inside() -> bool {
+    std::fs::read_to_string("/proc/cpuinfo").is_ok_and(|text| text.contains("User Mode Linux"))
+}
+
 /// Runs the tests of this binary whose names contain one of the `filters`, one at a time in one guest.
 pub fn run(filters: &[&str]) -> Result<()> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("platform/guest.sh");

@@ -10,7 +10,6 @@ use super::{
     Dentry, FileSystem, MountState, Operation, Requester, attributes, attributes_set, created,
     found, made, nothing, probed, read, renamed, under, written, xattr,
 };
-use crate::coherence::call::Verdict;
 use crate::coherence::driver::calls::FileHost;
 use crate::coherence::file::{Event, WritePath};
 use crate::fuse::interrupts::has_ended;
@@ -26,7 +25,7 @@ use fuser::{
 };
 use quarry_common::ids::Uid;
 use quarry_common::limits::NAME_LEN_MAX;
-use quarry_common::wire::meta::FileKind;
+use quarry_common::wire::meta::{Attr, FileKind};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -163,26 +162,29 @@ impl Filesystem for FileSystem {
             atime,
             mtime,
         };
+        let call = self
+            .state
+            .kernel
+            .file(self.state.inodes.inode(number))
+            .begin();
+        if size.is_some() {
+            call.report(Event::TruncationBegun);
+        }
         let work = move |state: Arc<MountState>| async move {
-            let call = state.kernel.file(state.inodes.inode(number)).begin();
-            if size.is_some() {
-                call.report(Event::TruncationBegun);
+            state.setattr(requester, number, handle, change).await
+        };
+        // The kernel takes no size if the caller is killed, so this is not a part of the work.
+        let finish = move |state: &MountState, reply, mut attr: Attr| {
+            if attr.kind == FileKind::File {
+                attr.size = call.size_for_reply(state.kernel.current(&attr));
             }
-            let mut attr = state.setattr(requester, number, handle, change).await?;
-            let result = state.kernel.current(&attr);
-            if attr.kind == FileKind::File
-                && let Verdict::ReplyWithSize(size) =
-                    call.ask(|call| Event::AttributesSet(call, result)).await
-            {
-                attr.size = size;
-            }
-            Ok(attr)
+            attributes_set(state, reply, attr);
         };
         let operation = match size {
             Some(_) => Operation::bypassing_pages("setattr", number),
             None => "setattr".into(),
         };
-        self.answer(request, operation, reply, work, attributes_set);
+        self.answer(request, operation, reply, work, finish);
     }
 
     fn readlink(&self, request: &Request, number: INodeNo, reply: ReplyData) {

@@ -5,6 +5,7 @@ use crate::frontends::{DAY_SECONDS, MOUNTS};
 use crate::shape::{Shape, USERS};
 use anyhow::{Context, Result};
 use quarry_tests::drill::{self, Drill};
+use quarry_tests::guest;
 use quarry_tests::processes::CLIENTS;
 use quarry_tests::python;
 use quarry_tests::run::quarry;
@@ -115,9 +116,10 @@ impl Workers {
 impl Worker {
     fn racers(drill: &Drill, interpreter: &Path, options: &str) -> Result<Worker> {
         let (mounts, seed) = (MOUNTS.map(|(name, _)| name).join(" "), drill::seed()?);
-        let line = format!(
-            "race {mounts} --strict strict --seed {seed} {options} --interfaces CommandLine Python S3 Hdfs"
-        );
+        // The other interfaces do not depend on the kernel, and take minutes to start in the guest.
+        let interfaces =
+            if guest::is_inside() { "" } else { "--interfaces CommandLine Python S3 Hdfs" };
+        let line = format!("race {mounts} --strict strict --seed {seed} {options} {interfaces}");
         Worker::start(drill, interpreter, "racers", &line)
     }
 

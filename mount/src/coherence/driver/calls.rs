@@ -1,11 +1,13 @@
 //! Lets tasks wait for the core's verdicts. The mount and its model share this code.
 
 use crate::coherence::call::{CallId, Verdict};
-use crate::coherence::file::Event;
+use crate::coherence::file::{Current, Event};
 use quarry_common::sync::lock;
+use quarry_common::task::poll_once;
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker};
@@ -104,6 +106,14 @@ impl<H: FileHost> FileCall<H> {
     /// Reports an event of this call, and waits for the verdict.
     pub async fn ask<'a>(&self, event: impl FnOnce(CallId) -> Event<'a>) -> Verdict {
         if self.report(event) { self.call.verdict().await } else { Verdict::Proceed }
+    }
+
+    /// Reports the result of a `setattr`, and returns the size with which it must reply now.
+    pub fn size_for_reply(&self, result: Current) -> u64 {
+        match poll_once(pin!(self.ask(|call| Event::AttributesSet(call, result)))) {
+            Poll::Ready(Verdict::ReplyWithSize(size)) => size,
+            _ => result.size,
+        }
     }
 
     /// Repeats an attempt to read pages until the core accepts its data, or refuses the read with `None`.

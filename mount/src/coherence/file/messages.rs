@@ -74,7 +74,7 @@ pub enum Event<'a> {
     WriteStored(CallId),
     /// A truncation has arrived. It gets no answer.
     TruncationBegun(CallId),
-    /// A `setattr` with this result asks to reply.
+    /// A `setattr` with this result asks to reply. The same step answers it.
     AttributesSet(CallId, Current),
     /// A call has sent its reply, or was cancelled. It gets no answer.
     Ended(CallId),

@@ -65,6 +65,7 @@ impl Step<'_> {
             self.mark_stale();
             self.revalidate_later();
         }
+        self.forget_refills();
         self.answer(call, Verdict::ReplyWithSize(size));
     }
 

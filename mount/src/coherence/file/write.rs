@@ -39,7 +39,7 @@ enum State {
 }
 
 impl Write {
-    /// The page that the kernel may keep locked until the reply, and the time from which nobody should wait for it.
+    /// The page that the kernel may keep locked until the reply, and the time from which no invalidation waits for it.
     pub fn last_page(&self) -> Option<(Range<u64>, Instant)> {
         let page = pages_of(&(self.range.end.checked_sub(1)?..self.range.end));
         let is_filled = self.range.start <= page.start && self.range.end.is_multiple_of(page_len());
@@ -207,12 +207,16 @@ impl Step<'_> {
             self.file
                 .padding
                 .remove(&(0..write.range.end), invalidation);
-            // The kernel copies the next write only after this reply.
-            self.file.refilled = Default::default();
-            self.file.has_dropped =
-                !self.work.notifications.is_empty() || self.pending_zeroings().next().is_some();
+            self.forget_refills();
         }
         self.answer_write(index, State::Answered, Verdict::Proceed);
+    }
+
+    /// Prepares for the reply to a request that holds the file's lock. The kernel copies the next write only afterwards.
+    pub(super) fn forget_refills(&mut self) {
+        self.file.refilled = Default::default();
+        self.file.has_dropped =
+            !self.work.notifications.is_empty() || self.pending_zeroings().next().is_some();
     }
 
     fn answer_write(&mut self, index: usize, state: State, verdict: Verdict) {

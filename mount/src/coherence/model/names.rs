@@ -320,12 +320,12 @@ fn crossing_changes_end_and_misdirect_no_open() {
 
 #[test]
 fn counterexample_crossing_changes_leave_a_stale_name() {
-    sometimes("is stale", || race(Setup::default()));
+    sometimes("is stale", 2, || race(Setup::default()));
 }
 
 #[test]
 fn counterexample_a_starved_caller_undoes_an_expiry() {
-    sometimes("is stale", || {
+    sometimes("is stale", 1077, || {
         race(Setup {
             starves_callers: true,
             allows_late: true,

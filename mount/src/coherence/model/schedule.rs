@@ -131,9 +131,9 @@ pub fn always<F: Future<Output = ()>>(main: impl Fn() -> F) {
     }
 }
 
-/// Checks that some schedule has a defect whose text contains `expected`.
-pub fn sometimes<F: Future<Output = ()>>(expected: &str, main: impl Fn() -> F) {
-    let mut defects = (0..20_000).filter_map(|seed| run(seed, false, main()));
+/// Checks that some schedule has a defect whose text contains `expected`. The search starts at `first_seed`, which saves time.
+pub fn sometimes<F: Future<Output = ()>>(expected: &str, first_seed: u64, main: impl Fn() -> F) {
+    let mut defects = (first_seed..first_seed + 20_000).filter_map(|seed| run(seed, false, main()));
     let found = defects.find(|defect| defect.contains(expected));
     println!("{}", found.expect("no schedule shows it"));
 }

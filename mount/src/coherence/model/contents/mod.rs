@@ -385,7 +385,7 @@ fn a_dirty_page_undoes_no_direct_write() {
 
 #[test]
 fn counterexample_a_stopped_mount_shows_the_old_state() {
-    sometimes("old data", || {
+    sometimes("old data", 529, || {
         race(Setup {
             stops_mounts: true,
             ..with(CHANGES)
@@ -395,7 +395,7 @@ fn counterexample_a_stopped_mount_shows_the_old_state() {
 
 #[test]
 fn counterexample_a_starved_caller_raises_the_size_over_padding() {
-    sometimes("zeros", || {
+    sometimes("zeros", 758, || {
         race(Setup {
             starves_callers: true,
             ..with(CHANGES)
@@ -411,12 +411,12 @@ fn counterexample_a_splice_ends_early_behind_a_stalled_read() {
         uses_lock: true,
         ..with(&[Call::DirectWrite, Call::Truncate])
     };
-    sometimes("Splice has a wrong size", || race(setup));
+    sometimes("Splice has a wrong size", 2982, || race(setup));
 }
 
 #[test]
 fn counterexample_a_splice_ends_at_the_size_that_a_local_call_implies() {
-    sometimes("Splice has a wrong size", || {
+    sometimes("Splice has a wrong size", 143, || {
         race(Setup {
             is_exact: true,
             ..with(&[Call::AsyncWrite, Call::Truncate])
@@ -430,12 +430,12 @@ fn counterexample_a_buffered_write_races_with_a_truncation() {
         is_exact: true,
         ..with(&[Call::BufferedWrite, Call::Truncate])
     };
-    sometimes("BufferedWrite was interrupted", || race(setup));
+    sometimes("BufferedWrite was interrupted", 28, || race(setup));
 }
 
 #[test]
 fn counterexample_a_read_races_with_truncations_on_two_machines() {
-    sometimes("Read was interrupted", || {
+    sometimes("Read was interrupted", 0, || {
         race(Setup {
             is_exact: true,
             ..with(&[Call::Truncate])
@@ -445,7 +445,7 @@ fn counterexample_a_read_races_with_truncations_on_two_machines() {
 
 #[test]
 fn counterexample_a_read_takes_the_last_page_before_an_append() {
-    sometimes("zeros", || {
+    sometimes("zeros", 13, || {
         race(Setup {
             preempts_before_size_check: true,
             ..with(&[Call::Append])
@@ -455,7 +455,7 @@ fn counterexample_a_read_takes_the_last_page_before_an_append() {
 
 #[test]
 fn counterexample_a_detached_mount_cannot_lower_the_size() {
-    sometimes("zeros", || {
+    sometimes("zeros", 4, || {
         race(Setup {
             is_detached: true,
             ..with(CHANGES)

@@ -323,9 +323,6 @@ impl Machine {
         let mut reply = self.current();
         reply.size = bytes(size);
         reply.contents.version = Version(version as u64);
-        match call.ask(|call| Event::AttributesSet(call, reply)).await {
-            Verdict::ReplyWithSize(size) => (cells(size), version),
-            other => panic!("{other:?}"),
-        }
+        (cells(call.size_for_reply(reply)), version)
     }
 }
