@@ -190,10 +190,15 @@ impl MountState {
         let keeps_set_id = requester.keeps_set_id();
         let open = handle.map(|handle| self.files.get(handle)).transpose()?;
         let file = match open.filter(|open| open.is_written) {
-            Some(open) => match Box::pin(self.check_rollback(&open, size)).await? {
-                Some(unchanged) => return Ok(unchanged),
-                None => open.file.clone(),
-            },
+            Some(open) => {
+                if let Some(unchanged) = Box::pin(self.check_rollback(&open, size)).await? {
+                    return Ok(unchanged);
+                }
+                if size > 0 {
+                    open.check_earlier_appends().await?;
+                }
+                open.file.clone()
+            }
             None => {
                 let (number, want) = (self.inodes.number(inode), AccessMask::WRITE);
                 self.check_squashed(requester, number, want).await?;

@@ -50,8 +50,11 @@ pub struct OpenFile {
     reading: Option<ReadTimes>,
     /// The owners that locked ranges through this file and have not closed it since.
     pub lockers: Mutex<BTreeMap<LockOwner, Record>>,
-    /// The count of failed appends that predate this open or were already reported to it.
+    /// The count of failed appends that predate this open or were reported to it by `fsync` or `close`.
     pub reported_losses: AtomicU64,
+    /// The count of those that no further write must report. The kernel turns the error of a long write's later piece into a
+    /// short count, so that does not count as a report.
+    pub losses_at_write: AtomicU64,
     /// Whether it has appended since its last sync.
     pub has_appended: AtomicBool,
     /// The offset of a direct write that has failed, until the kernel's truncation may have followed.
@@ -76,6 +79,7 @@ impl OpenFile {
         keeps_pages: bool,
     ) -> OpenFile {
         OpenFile {
+            losses_at_write: AtomicU64::new(file.appended_losses()),
             reported_losses: AtomicU64::new(file.appended_losses()),
             file,
             is_direct: flags & libc::O_APPEND != 0,
@@ -377,6 +381,10 @@ impl MountState {
         } else {
             Ok(())
         };
+        open.losses_at_write.fetch_max(
+            open.reported_losses.load(Ordering::Relaxed),
+            Ordering::Relaxed,
+        );
         self.settle(&open);
         if open.has_appended.swap(false, Ordering::Relaxed) {
             Box::pin(self.after_sync(&open.file)).await;

@@ -43,6 +43,16 @@ impl Write {
     }
 }
 
+impl OpenFile {
+    /// Checks that a change at an offset does not build on appends that are lost. It would leave zeros in their place.
+    pub async fn check_earlier_appends(&self) -> FsResult<()> {
+        if self.file.is_appending() {
+            Box::pin(self.file.sync()).await?;
+        }
+        Ok(self.file.check_appended(&self.losses_at_write)?)
+    }
+}
+
 impl MountState {
     /// Stores a write. Keep the call until the reply is sent.
     pub async fn write(&self, open: Arc<OpenFile>, write: Write) -> FsResult<FileCall<CachedFile>> {
@@ -109,7 +119,7 @@ impl MountState {
     /// Passes a part of a write to the client.
     async fn store(&self, open: &Arc<OpenFile>, write: &Write, part: Range<u64>) -> FsResult<()> {
         let inode = open.file.inode();
-        let bytes = write
+        let mut bytes = write
             .bytes
             .slice((part.start - write.offset) as usize..(part.end - write.offset) as usize);
         if let Some(cache) = &self.writeback {
@@ -129,8 +139,15 @@ impl MountState {
             self.clear_set_id_for_write(write.requester, inode).await?;
         }
         if write.is_append() {
-            self.append(open, bytes).await?;
+            self.append(open, write.path, bytes).await?;
         } else {
+            if write.path != WritePath::Mapped {
+                open.check_earlier_appends().await?;
+            } else if self.may_be_shared(inode) {
+                // A dirty page must not bring back what another client has truncated.
+                let size = Box::pin(open.file.attr()).await?.size;
+                bytes.truncate(size.saturating_sub(part.start) as usize);
+            }
             open.file.write_at(part.start, bytes).await?;
         }
         if (self.writeback.as_ref()).is_some_and(|cache| cache.is_near_quota(inode, part.end)) {
@@ -139,15 +156,16 @@ impl MountState {
         Ok(())
     }
 
-    async fn append(&self, open: &OpenFile, bytes: Bytes) -> FsResult<()> {
+    async fn append(&self, open: &OpenFile, path: WritePath, bytes: Bytes) -> FsResult<()> {
         let inode = open.file.inode();
         self.inodes.file(inode, |state| state.mark_stale());
-        open.file.check_appended(&open.reported_losses)?;
+        open.file.check_appended(&open.losses_at_write)?;
         open.file.append_deferred(bytes).await?;
         open.has_appended.store(true, Ordering::Relaxed);
         // The reply raises the kernel's size by the append's length. If others append too, that may end within their
-        // records, so the true end must reach the kernel first.
-        if self.inodes.file(inode, |state| state.was_read)
+        // records, so the true end must reach the kernel first. That would wait for the page that a buffered write keeps locked.
+        if path == WritePath::Direct
+            && self.inodes.file(inode, |state| state.was_read)
             && self.may_be_shared(inode)
             && let Ok(attr) = Box::pin(self.attr_of(&open.file)).await
         {

@@ -1,6 +1,7 @@
-"""On one machine, all ways to read and write a file see each other at once, as on a local disk."""
+"""All ways to read and write a file see each other at once, as on a local disk."""
 
 import contextlib
+import itertools
 import mmap
 import os
 import random
@@ -110,6 +111,36 @@ def a_rename_commits_a_store_to_a_page_that_was_never_read():
     mapping[:] = b"y" * PAGE
     os.rename(here / "new", here / "published")
     assert later.communicate()[0] == b"y" * PAGE
+
+
+def a_dirty_page_undoes_no_remote_truncation():
+    here, there = mount("here"), mount("there")
+    for size in (0, PAGE + 5, PAGE + 100):
+        os.write(file := opened(here / str(size)), b"x" * MAPPED)
+        os.fsync(file)
+        mapping = mmap.mmap(file, MAPPED)
+        mapping[PAGE : PAGE + 10] = b"y" * 10
+        os.truncate(there / str(size), size)
+        mapping.flush()
+        assert quarry("cat", f"/{size}") == (b"x" * PAGE + b"y" * 10 + b"x" * 90)[:size]
+
+
+def a_lost_append_is_reported_and_leaves_no_zeros():
+    here, there = mount("here"), mount("there")
+    quarry("quota", "set", "/", "--bytes", "100K")
+    later_calls = [lambda file: None, lambda file: os.ftruncate(file, 900), lambda file: os.pwrite(file, b"w", 900)]
+    for number, (is_shared, length, later_call) in enumerate(itertools.product([False, True], [200_000, 1_100_000], later_calls)):
+        name = str(number)
+        file, log = opened(here / name), opened(here / name, os.O_APPEND)
+        ((there if is_shared else here) / name).write_bytes(b"old")
+        assert os.read(file, 9) == b"old"
+        errors = 0
+        for call, *arguments in [(os.write, log, b"x" * length), (later_call, file), (os.close, file), (os.close, log)]:
+            try:
+                call(*arguments)
+            except OSError:
+                errors += arguments[0] == log
+        assert errors and 0 not in quarry("cat", f"/{name}"), (number, errors)
 
 
 run(globals())

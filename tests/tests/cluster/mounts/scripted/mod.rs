@@ -42,6 +42,8 @@ scripted! { "sizes.py":
 
 scripted! { "io_paths.py":
     every_kind_of_io_sees_the_others
+    a_dirty_page_undoes_no_remote_truncation
+    a_lost_append_is_reported_and_leaves_no_zeros
     a_new_file_stays_in_the_page_cache
     a_rename_commits_a_store_to_a_page_that_was_never_read
 }
