@@ -61,7 +61,9 @@ impl Workers {
     /// Starts only the racers, at full speed.
     pub fn racers(drill: &Drill) -> Result<Workers> {
         let python = python::stage(&drill.local().join(PACKAGES))?;
-        let all = vec![Worker::racers(drill, &python, "")?];
+        // The guest's one slow CPU must also keep the cluster's leases alive.
+        let options = if guest::is_inside() { "--duty 0.5" } else { "" };
+        let all = vec![Worker::racers(drill, &python, options)?];
         Ok(Workers { all, python })
     }
 
