@@ -74,7 +74,7 @@ impl Probes {
         );
         if action != ProbeAction::Open {
             if let Some(probe) = self.find(name.as_bytes()) {
-                // A probe that has failed to open the file takes no actions.
+                // The receiver lives until the probe is closed.
                 probe.actions.send(action).ok();
             }
             return;

@@ -251,12 +251,12 @@ impl Step<'_> {
 
     /// Leaves the size to the kernel, which usually takes it from a short read or from the next attributes.
     fn abandon_probe(&mut self) {
+        // A probe that could not open the file has ended.
+        self.work.probe.take_if(|probe| probe.lock == Lock::Opening);
         if let Some(probe) = &mut self.work.probe {
             probe.round = None;
-            match &mut probe.lock {
-                Lock::Opening => probe.lock = Lock::Released,
-                Lock::Held { is_checked, .. } => *is_checked = true,
-                Lock::Awaited | Lock::Released => {}
+            if let Lock::Held { is_checked, .. } = &mut probe.lock {
+                *is_checked = true;
             }
         }
         self.file.cannot_probe = true;
