@@ -209,36 +209,36 @@ impl FileSystem {
             };
             tokio::pin!(work);
             tokio::select! {
-                            biased;
-                            done = &mut work => match done {
-                                Ok(done) => {
-                                    state.record_trees();
-                                    finish(&state, reply, done);
-                                    state.metrics.record(what, began_at, None);
-                                }
-                                Err(failure) => {
-                                    let errno = failure.errno(what);
-                                    reply.refuse(errno);
-                                    state.metrics.record(what, began_at, Some(errno));
-                                }
-                            },
-                            () = asked.is_given_up() => {
-                                reply.refuse(Errno::EINTR);
-                                state.metrics.record(what, began_at, Some(Errno::EINTR));
-                                // Release whatever `finish` holds until the reply.
-                                drop(finish);
-                                if !survives_caller {
-                                    return;
-                                }
-                                if let Err(failure) = work.await {
-                                    failure.errno(what);
-                                }
-            expire(&state, names);
-                                if let Some(number) = contents {
-                                    state.invalidate_stale_pages(state.inodes.inode(number)).await;
-                                }
-                            }
-                        }
+                biased;
+                done = &mut work => match done {
+                    Ok(done) => {
+                        state.record_trees();
+                        finish(&state, reply, done);
+                        state.metrics.record(what, began_at, None);
+                    }
+                    Err(failure) => {
+                        let errno = failure.errno(what);
+                        reply.refuse(errno);
+                        state.metrics.record(what, began_at, Some(errno));
+                    }
+                },
+                () = asked.is_given_up() => {
+                    reply.refuse(Errno::EINTR);
+                    state.metrics.record(what, began_at, Some(Errno::EINTR));
+                    // Release whatever `finish` holds until the reply.
+                    drop(finish);
+                    if !survives_caller {
+                        return;
+                    }
+                    if let Err(failure) = work.await {
+                        failure.errno(what);
+                    }
+                    expire(&state, names);
+                    if let Some(number) = contents {
+                        state.invalidate_stale_pages(state.inodes.inode(number)).await;
+                    }
+                }
+            }
         });
     }
 
