@@ -250,7 +250,7 @@ impl InodeTable {
                     saved.size_bound,
                 );
                 cached.file.was_read = saved.was_read;
-                cached.file.is_shared = saved.is_shared;
+                cached.file.is_shared |= saved.is_shared;
                 cached.owners = saved.owners;
                 cached.place = saved.place;
             }

@@ -13,7 +13,7 @@ use crate::permissions::requester::Requester;
 use crate::restart::entry::Risk;
 use crate::state::MountState;
 use bytes::Bytes;
-use fuser::{Errno, RequestId};
+use fuser::{Errno, FileHandle, RequestId};
 use quarry_common::ids::Uid;
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::Attr;
@@ -174,6 +174,16 @@ impl MountState {
                 .await;
         }
         Ok(())
+    }
+
+    /// Records a direct write that has failed in the previous process, or with its crash.
+    pub fn inherit_failed_write(&self, handle: FileHandle, offset: u64) {
+        if let Ok(open) = self.files.get(handle) {
+            *lock(&open.failed_write) = Some(offset);
+            // No stream has reported the changes between the two processes.
+            self.inodes
+                .file(open.file.inode(), |state| state.is_shared = true);
+        }
     }
 
     /// Keeps the kernel's truncation after a failed write from cutting off the data of other clients. The request looks

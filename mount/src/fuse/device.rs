@@ -1,6 +1,6 @@
 //! Reads requests from the FUSE device, on threads that can be stopped and started again.
 
-use super::pending::{HEADER_LEN, unique};
+use super::pending::{HEADER_LEN, direct_write, unique};
 use crate::fs::FileSystem;
 use crate::restart::store::Buffer;
 use crate::state::MountState;
@@ -180,7 +180,11 @@ impl Shared {
     fn answer_parked(&self, buffer: &mut [u8]) {
         for parked in self.state.pending.unpark() {
             let unique = unique(&parked.request);
-            if !parked.is_repeatable || !self.dispatcher.is_pending(unique) {
+            let is_pending = self.dispatcher.is_pending(unique);
+            if is_pending && let Some((handle, offset)) = direct_write(&parked.request) {
+                self.state.inherit_failed_write(handle, offset);
+            }
+            if !parked.is_repeatable || !is_pending {
                 self.dispatcher.refuse(unique, fuser::Errno::EIO);
                 continue;
             }

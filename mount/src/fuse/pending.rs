@@ -6,7 +6,7 @@ use super::device::RequestQueue;
 use super::order::Arrivals;
 use crate::restart::entry::Entry;
 use crate::restart::store::{Record, Store};
-use fuser::{INodeNo, ReplyObserver, RequestId};
+use fuser::{FileHandle, INodeNo, ReplyObserver, RequestId, WriteFlags};
 use quarry_common::sync::lock;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,6 +18,12 @@ pub const HEADER_LEN: usize = 40;
 
 /// The opcode of a write.
 const WRITE: u32 = 16;
+
+/// The offsets of `fh`, `offset` and `write_flags` in a write request, and the end of those fields (`fuse_write_in`).
+const WRITE_HANDLE_AT: usize = HEADER_LEN;
+const WRITE_OFFSET_AT: usize = HEADER_LEN + 8;
+const WRITE_FLAGS_AT: usize = HEADER_LEN + 20;
+const WRITE_FIELDS_END: usize = HEADER_LEN + 24;
 
 /// The bit in a request's counter that says that its caller received a signal. The other bits count crashes.
 const SIGNALLED: u64 = 1 << 63;
@@ -59,6 +65,20 @@ fn is_write(request: &[u8]) -> bool {
     u32::from_ne_bytes(field(request, 4)) == WRITE
 }
 
+/// The handle and the offset of a saved request, if it is a write that bypasses the page cache.
+pub fn direct_write(request: &[u8]) -> Option<(FileHandle, u64)> {
+    // Release 0.5.0 and earlier save only the header.
+    if !is_write(request) || request.len() < WRITE_FIELDS_END {
+        return None;
+    }
+    let flags = WriteFlags::from_bits_retain(u32::from_ne_bytes(field(request, WRITE_FLAGS_AT)));
+    let handle = FileHandle(u64::from_ne_bytes(field(request, WRITE_HANDLE_AT)));
+    let offset = u64::from_ne_bytes(field(request, WRITE_OFFSET_AT));
+    flags
+        .contains(WriteFlags::FUSE_WRITE_LOCKOWNER)
+        .then_some((handle, offset))
+}
+
 /// The id of a request.
 pub fn unique(request: &[u8]) -> RequestId {
     RequestId(u64::from_ne_bytes(field(request, 8)))
@@ -67,6 +87,7 @@ pub fn unique(request: &[u8]) -> RequestId {
 /// As much of the request at the start of a buffer as is needed to answer it later.
 pub fn saved_part(buffer: &[u8]) -> Option<&[u8]> {
     match kind(buffer)? {
+        Kind::Change if is_write(buffer) => buffer.get(..WRITE_FIELDS_END.min(buffer.len())),
         Kind::Change => buffer.get(..HEADER_LEN),
         _ => buffer.get(..HEADER_LEN.max(u32::from_ne_bytes(field(buffer, 0)) as usize)),
     }

@@ -71,6 +71,8 @@ pub enum Paused {
     Listing(u64, SavedListing),
     /// The name before a position of `-o export`.
     Position(Vec<u8>),
+    /// A direct write that has failed, and that the kernel may still follow with a truncation.
+    FailedWrite { handle: u64, offset: u64 },
 }
 
 /// Identifies a write buffer within one process. All handles of an inode share one, until it fails.

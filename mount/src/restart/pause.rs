@@ -5,7 +5,7 @@ use super::store::Record;
 use crate::fuse::device::Device;
 use crate::state::MountState;
 use quarry_common::error::{Code, Error, Result};
-
+use quarry_common::sync::lock;
 use std::fs::File;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -80,6 +80,10 @@ impl MountState {
             saved.push(Paused::Inodes(
                 inodes.by_ref().take(INODES_PER_ENTRY).collect(),
             ));
+        }
+        for (handle, open) in self.files.all() {
+            let failed = *lock(&open.failed_write);
+            saved.extend(failed.map(|offset| Paused::FailedWrite { handle, offset }));
         }
         let entries = saved
             .into_iter()

@@ -276,6 +276,9 @@ impl MountState {
                     open.restore_listing(listing).await;
                 }
             }
+            Paused::FailedWrite { handle, offset } => {
+                self.inherit_failed_write(FileHandle(handle), offset);
+            }
             Paused::Position(name) => {
                 if let Some(positions) = &self.export {
                     positions.after(&name);

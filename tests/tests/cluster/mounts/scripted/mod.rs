@@ -77,6 +77,7 @@ scripted! { "restarts.py":
     a_takeover_keeps_the_queue_of_an_existing_directory
     a_crash_fails_only_what_it_lost
     a_crash_reports_queued_changes
+    a_restart_lets_no_rollback_cut_off_other_records
     a_lock_outlasts_a_slow_restart
     recovery_depends_on_no_path
     no_call_hangs_or_is_applied_twice

@@ -1,5 +1,6 @@
 """A mount outlives its process."""
 
+import contextlib
 import fcntl
 import mmap
 import os
@@ -193,6 +194,39 @@ def a_crash_fails_only_what_it_lost():
     os.write(log, b"second\n")
     os.close(log)
     assert (there / "log").read_bytes() in [b"first\nsecond\n", *[b"second\n"] * is_reported]
+
+
+def a_restart_lets_no_rollback_cut_off_other_records():
+    """After a failed asynchronous write, the kernel sends the same request as for `ftruncate`."""
+    quarry("dev", "--dir", "own", "--dataservers", "1", "--processes", "--no-dashboard", "--detach")
+    cleanup.callback(quarry, "dev", "stop", "--dir", "own")
+    os.environ["QUARRY_CLUSTER"] = os.path.abspath("own/client.toml")
+    here, record = mount("here"), b"x" * 500_000
+
+    def fail_before_takeover(log):
+        quarry("quota", "set", "/", "--bytes", "100K")
+        with contextlib.suppress(OSError):
+            os.write(log, record)
+        quarry("quota", "set", "/", "--bytes", "1G")
+        take_over(here)
+
+    def fail_with_crash(log):
+        quarry("dev", "pause", "data-1", "--dir", "own")
+        writing = background(gets_eio, os.write, log, record)
+        time.sleep(1)
+        # The mount reads requests in order, so it has the write once it has named its process.
+        kill(worker(here))
+        quarry("dev", "resume", "data-1", "--dir", "own")
+        assert writing.result(60)
+
+    for fail in (fail_before_takeover, fail_with_crash):
+        name = fail.__name__
+        fail(log := opened(here / name, os.O_APPEND | os.O_DSYNC))
+        quarry("append", f"/{name}", input=b"other")
+        assert gets_eio(os.ftruncate, log, 0) and quarry("cat", f"/{name}") == b"other", name
+        # A program that means it can repeat the call.
+        os.ftruncate(log, 0)
+        assert quarry("cat", f"/{name}") == b""
 
 
 def a_lock_outlasts_a_slow_restart():
