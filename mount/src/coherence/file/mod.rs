@@ -68,6 +68,8 @@ pub struct FileState {
     pub was_read: bool,
     /// Whether another client has changed the inode since the kernel cached it.
     pub is_shared: bool,
+    /// The direct writes in progress. Unlike buffered ones, they do not keep the kernel from taking a size.
+    direct_writes: u32,
     last_serial: Serial,
     /// Most cached files have none.
     work: Option<Box<Work>>,
@@ -187,10 +189,11 @@ impl FileState {
     }
 
     fn pages_match(&self, current: &Current) -> bool {
+        let may_grow_past_pages = self.is_shared || self.direct_writes > 0;
         match self.pages {
             PageState::None => self.oldest == current.contents.version,
             // The size includes uncommitted writes, so it can change without a new version.
-            _ if self.is_shared && self.exposes_padding(current.size) => false,
+            _ if may_grow_past_pages && self.exposes_padding(current.size) => false,
             pages => pages == PageState::Of(current.contents),
         }
     }

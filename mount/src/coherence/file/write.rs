@@ -55,7 +55,6 @@ impl Write {
         let paths = [self.path, other.path];
         paths.contains(&WritePath::Direct)
             && paths.contains(&WritePath::Mapped)
-            && !(self.is_append || other.is_append)
             && overlap(&self.range, &other.range)
     }
 }
@@ -73,6 +72,7 @@ impl Step<'_> {
                 .filter_map(|zeros| intersection(&zeros, &range))
                 .any(|part| request.data[index(part.start)..index(part.end)].contains(&0));
         }
+        self.file.direct_writes += u32::from(request.path == WritePath::Direct);
         self.work.writes.push(Write {
             call,
             path: request.path,
@@ -125,6 +125,7 @@ impl Step<'_> {
         else {
             return;
         };
+        self.file.direct_writes -= u32::from(write.path == WritePath::Direct);
         // The kernel raises its size from now on. After a failure, it does so for the earlier parts of the same call.
         match (write.path, write.state) {
             (WritePath::Mapped, _) => {}
@@ -163,8 +164,9 @@ impl Step<'_> {
             .filter(|other| other.conflicts_with(write))
         {
             match other.state {
-                State::Storing => return,
-                State::Invalidating(_) => drop(subtract(&mut kept, &other.range)),
+                // An append may itself be waiting for this page.
+                State::Storing if !other.is_append => return,
+                State::Storing | State::Invalidating(_) => drop(subtract(&mut kept, &other.range)),
                 _ => {}
             }
         }

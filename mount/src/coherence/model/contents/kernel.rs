@@ -111,10 +111,11 @@ impl Machine {
     pub async fn drop_pages(self: &Rc<Self>, pages: Range<usize>) {
         for index in pages.start..pages.end.min(PAGES) {
             if let Some((page, _guard)) = self.inode.lock_page(index).await {
-                if page.is_dirty.take() {
+                let start = index * PAGE_CELLS;
+                let len = self.inode.size.get().saturating_sub(start).min(PAGE_CELLS);
+                if page.is_dirty.take() && len > 0 {
                     let cells = *page.cells.borrow();
-                    let written =
-                        self.handle_write(WritePath::Mapped, false, index * PAGE_CELLS, &cells);
+                    let written = self.handle_write(WritePath::Mapped, false, start, &cells[..len]);
                     assert!(self.request(written).await.is_ok());
                 }
                 self.inode.pages.borrow_mut()[index] = None;

@@ -60,6 +60,8 @@ struct Setup {
     changes: &'static [Call],
     /// Changes are made under a lock, and reads with or without it.
     uses_lock: bool,
+    /// All programs run on one machine, whose mount never learns of a change elsewhere.
+    is_unshared: bool,
     /// All truncations are to this size, which is not above the first.
     truncates_to: Option<usize>,
     stalls_dataservers: bool,
@@ -280,7 +282,8 @@ impl Machine {
 
 async fn race(setup: Setup) {
     let machines = start(setup);
-    let programs = machines.iter().cycle().take(2 * PROGRAMS_PER_MACHINE);
+    let used = machines.iter().take(if setup.is_unshared { 1 } else { 2 });
+    let programs = used.cycle().take(2 * PROGRAMS_PER_MACHINE);
     for program in Vec::from_iter(programs.map(|machine| spawn(machine.clone().run_program()))) {
         program.await.ok();
     }
@@ -305,6 +308,16 @@ fn with(changes: &'static [Call]) -> Setup {
 #[test]
 fn a_change_is_visible_when_its_call_returns() {
     always(|| race(with(CHANGES)));
+}
+
+#[test]
+fn the_programs_of_one_machine_see_each_others_changes() {
+    always(|| {
+        race(Setup {
+            is_unshared: true,
+            ..with(CHANGES)
+        })
+    });
 }
 
 #[test]
@@ -384,8 +397,35 @@ fn a_dirty_page_undoes_no_direct_write() {
 }
 
 #[test]
+fn a_dirty_page_undoes_no_append() {
+    const RECORDS: usize = 6;
+    always(|| async {
+        let [machine, _other] = start(Setup::default());
+        let append = async || assert!(machine.direct_write(None, &[2], false).await.is_ok());
+        append().await;
+        let mapper = machine.clone();
+        let stores = spawn(async move {
+            for _ in 0..2 * RECORDS {
+                assert!(mapper.store(FIRST_LEN, 1).await.is_ok());
+                preempt().await;
+                mapper.fstat().await;
+            }
+        });
+        for _ in 0..RECORDS {
+            append().await;
+        }
+        stores.await.ok();
+        machine.drop_pages(0..PAGES).await;
+        let file = machine.cluster.history.borrow().last().clone();
+        check(file[FIRST_LEN + 1..] == [2; RECORDS], || {
+            format!("a record is lost: {file:?}")
+        });
+    });
+}
+
+#[test]
 fn counterexample_a_stopped_mount_shows_the_old_state() {
-    sometimes("old data", 529, || {
+    sometimes("old data", 1681, || {
         race(Setup {
             stops_mounts: true,
             ..with(CHANGES)
@@ -395,7 +435,7 @@ fn counterexample_a_stopped_mount_shows_the_old_state() {
 
 #[test]
 fn counterexample_a_starved_caller_raises_the_size_over_padding() {
-    sometimes("zeros", 758, || {
+    sometimes("zeros", 979, || {
         race(Setup {
             starves_callers: true,
             ..with(CHANGES)
@@ -445,7 +485,7 @@ fn counterexample_a_read_races_with_truncations_on_two_machines() {
 
 #[test]
 fn counterexample_a_read_takes_the_last_page_before_an_append() {
-    sometimes("zeros", 13, || {
+    sometimes("zeros", 22, || {
         race(Setup {
             preempts_before_size_check: true,
             ..with(&[Call::Append])
@@ -455,7 +495,7 @@ fn counterexample_a_read_takes_the_last_page_before_an_append() {
 
 #[test]
 fn counterexample_a_detached_mount_cannot_lower_the_size() {
-    sometimes("zeros", 4, || {
+    sometimes("zeros", 10, || {
         race(Setup {
             is_detached: true,
             ..with(CHANGES)

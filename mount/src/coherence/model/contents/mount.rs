@@ -200,7 +200,7 @@ impl Machine {
     /// Changes the file in the cluster, and starts the other mount's invalidation.
     async fn commit(
         self: &Rc<Self>,
-        is_append: bool,
+        is_buffered_append: bool,
         change: impl FnOnce(&mut Vec<Cell>),
     ) -> usize {
         let version = self.cluster.history.borrow_mut().change(change);
@@ -214,7 +214,7 @@ impl Machine {
         spawn(other.handle_invalidation());
         preempt().await;
         let mut core = self.core.borrow_mut();
-        if is_append {
+        if is_buffered_append {
             core.mark_stale();
         }
         core.handle_own_change(Version(version as u64 - 1), Version(version as u64));
@@ -286,9 +286,20 @@ impl Machine {
         if verdict == Verdict::Refuse {
             return Err(Interrupted);
         }
-        check(!data.contains(&0), || {
+        check(path == WritePath::Mapped || !data.contains(&0), || {
             format!("a write was zeroed: {data:?}")
         });
+        // The client cannot buffer every append. The others wait for their commit.
+        let is_awaited = is_append && one_in(2);
+        let network = async || {
+            if is_awaited {
+                sleep_ms(1..20).await;
+            }
+        };
+        if is_append {
+            self.core.borrow_mut().mark_stale();
+        }
+        network().await;
         self.wait_for_dataserver().await;
         let store = |file: &mut Vec<Cell>| {
             let start = if is_append { file.len() } else { start };
@@ -301,7 +312,8 @@ impl Machine {
                 }
             }
         };
-        let version = self.commit(is_append, store).await;
+        let version = self.commit(is_append && !is_awaited, store).await;
+        network().await;
         if is_append && self.core.borrow().is_shared {
             self.wait_for_reply(version).await;
             self.revalidate(Need::Growth).await;
