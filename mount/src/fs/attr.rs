@@ -78,7 +78,7 @@ impl MountState {
         if let Some(attr) = self.predicted(inode, 0).await? {
             return Ok(attr);
         }
-        Ok(match self.client.shared_if_open(inode) {
+        Ok(match self.file_if_open(inode) {
             Some(file) => {
                 let attr = self.attr_of(&file).await?;
                 // Reads, seeks and page faults go on with the kernel's size, not with that of the reply.

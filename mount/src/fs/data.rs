@@ -26,13 +26,14 @@ pub type BytesRead = (Vec<Bytes>, MemoryPermit);
 impl MountState {
     pub async fn read(&self, open: &OpenFile, offset: u64, len: u32) -> FsResult<BytesRead> {
         self.hand_over_open(open, false).await?;
+        let file = self.file_to_read(open);
         if !open.in_snapshot && self.is_direct() {
             // The kernel does not revalidate before a direct read, and cached extents could be
             // stale.
-            open.file.attr_placed().await?;
+            file.attr_placed().await?;
         }
         let mut permit = self.client.reserve_read_memory(len.into()).await;
-        let reading = open.file.read_at(offset, len as usize);
+        let reading = file.read_at(offset, len as usize);
         tokio::pin!(reading);
         let pieces = match timeout(MEMORY_HOLD_MAX, &mut reading).await {
             Ok(pieces) => pieces?,
@@ -133,9 +134,10 @@ impl MountState {
         self.hand_over_open(&to, true).await?;
         self.clear_set_id_for_write(requester, to.file.inode())
             .await?;
+        let source = self.file_to_read(&from);
         let copied = to
             .file
-            .clone_range_from(to_offset, &from.file, from_offset, len)
+            .clone_range_from(to_offset, &source, from_offset, len)
             .await?;
         let end = to_offset + copied;
         self.inodes

@@ -396,7 +396,7 @@ impl MountState {
                 }
                 if self.is_delegated(entry.inode) {
                     written.insert(entry.inode, self.current_attr(entry.inode).await?);
-                } else if let Some(file) = self.client.shared_if_open(entry.inode) {
+                } else if let Some(file) = self.file_if_open(entry.inode) {
                     let attr = self.attr_of(&file).await?;
                     self.revalidate_pages(&attr).await;
                     written.insert(entry.inode, attr);

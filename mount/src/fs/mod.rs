@@ -6,6 +6,7 @@ pub mod data;
 pub mod dir;
 mod init;
 mod lock;
+mod lost;
 mod names;
 pub mod open;
 mod owner;

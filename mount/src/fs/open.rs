@@ -28,6 +28,8 @@ use std::time::Instant;
 pub struct OpenFile {
     /// The file, shared by all opens on this mount.
     pub file: Arc<SharedFile>,
+    /// The file that serves this open's reads once `file` has lost writes.
+    pub successor: Mutex<Option<Arc<SharedFile>>>,
     /// IO bypasses the page cache, because the file was opened for appending or the mount caches nothing.
     is_direct: bool,
     /// The open is write-only, and its writes bypass the page cache, where a size probe could get them refused.
@@ -82,6 +84,7 @@ impl OpenFile {
             losses_at_write: AtomicU64::new(file.appended_losses()),
             reported_losses: AtomicU64::new(file.appended_losses()),
             file,
+            successor: Mutex::default(),
             is_direct: flags & libc::O_APPEND != 0,
             is_read: flags & libc::O_ACCMODE != libc::O_WRONLY,
             is_written: flags & libc::O_ACCMODE != libc::O_RDONLY,
@@ -369,10 +372,7 @@ impl MountState {
     pub async fn sync(&self, open: Arc<OpenFile>) -> FsResult<()> {
         if let Err(error) = open.file.sync().await {
             self.take_unreported(open.file.inode());
-            if open.file.check().is_err() && !open.in_snapshot {
-                // The kernel would answer the next read from its cache.
-                Box::pin(self.invalidate_stale_pages(open.file.inode())).await;
-            }
+            Box::pin(self.drop_lost_pages(&open)).await;
             return Err(error.into());
         }
         // A read-only handle must not consume a writer's error.

@@ -25,6 +25,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use tokio_util::task::TaskTracker;
 
 /// How often entries that no longer apply are removed.
 const UPKEEP_INTERVAL: Duration = Duration::from_millis(250);
@@ -40,6 +41,8 @@ pub struct Restart {
     pub names: Arc<CachedNames>,
     /// How to reach the supervisor, if there is one.
     pub supervisor: Mutex<Option<String>>,
+    /// The changes of other clients that this process has not acknowledged yet.
+    pub unacknowledged: TaskTracker,
     risks: Risks,
     is_draining: AtomicBool,
     _client_file: Record,
@@ -56,6 +59,7 @@ impl Restart {
             store: store.clone(),
             names: Arc::new(CachedNames::new(store.clone())),
             supervisor: Mutex::default(),
+            unacknowledged: TaskTracker::new(),
             risks: Risks::default(),
             _client_file: store.add(&Entry::ClientFile(SavedClientFile(client.file().to_toml()))),
             is_draining: AtomicBool::new(false),

@@ -17,6 +17,9 @@ pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest wait for the last changes, while programs are paused.
 pub const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The longest wait for the invalidations in progress, before the process leaves.
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(50);
+
 /// The number of inodes in one entry.
 const INODES_PER_ENTRY: usize = 1_024;
 
@@ -53,6 +56,18 @@ impl MountState {
         self.client.thaw();
         self.restart.is_draining.store(false, Ordering::SeqCst);
         device.start().await;
+    }
+
+    /// Tells the servers that this paused process is leaving, unless it owes an acknowledgement.
+    ///
+    /// The end of the stream counts as one, but an invalidation that writes a dirty page back must wait for the next process.
+    /// So that stream only goes silent, and the change waits for its lease.
+    pub async fn leave(&self) {
+        let unacknowledged = &self.restart.unacknowledged;
+        unacknowledged.close();
+        if timeout(LEAVE_TIMEOUT, unacknowledged.wait()).await.is_ok() {
+            self.client.leave().await;
+        }
     }
 
     async fn commit_all(&self) -> Result<()> {

@@ -163,7 +163,7 @@ impl MountState {
         if attr.kind != FileKind::File {
             return Ok(attr);
         }
-        match self.client.shared_if_open(attr.inode) {
+        match self.file_if_open(attr.inode) {
             Some(file) => {
                 let attr = self.attr_of(&file).await?;
                 self.revalidate_pages(&attr).await;

@@ -152,6 +152,7 @@ impl Worker {
                 }
                 (other, _) => return Err(failed(unexpected(other))),
             };
+            test_hooks::hold("mount-paused").await;
             let stale = mounted.state.restore(&store.into(), is_takeover).await?;
             test_hooks::hold("mount-restored").await;
             self.send_ready(&mounted);
@@ -180,7 +181,7 @@ impl Worker {
                 },
                 Message::Serve => state.resume(&device).await,
                 Message::Retire => {
-                    state.client.leave().await;
+                    state.leave().await;
                     tokio::time::sleep(CLOSE_DELAY).await;
                     self.send(&Message::Retired, &[]);
                     // Dropping the state would unmount, and end the sessions.

@@ -76,7 +76,7 @@ pub async fn poll_open_files(state: Arc<MountState>) {
                 let inode = open.file.inode();
                 let has_pages = state.inodes.pages(inode) != PageState::None;
                 if has_pages && inode.shard() == shard && !open.in_snapshot {
-                    is_covered &= poll_file(&state, &open.file).await;
+                    is_covered &= poll_file(&state, &state.file_to_read(&open)).await;
                 }
             }
             polled.insert(

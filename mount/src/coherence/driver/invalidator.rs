@@ -43,7 +43,7 @@ impl MountState {
         if self.dir_cache.handle_changed(inode) {
             self.invalidate_pages(inode).await;
         }
-        let open = self.client.shared_if_open(inode);
+        let open = self.file_if_open(inode);
         let Some(file) = open.filter(|_| self.inodes.pages(inode) != PageState::None) else {
             return;
         };
@@ -177,6 +177,7 @@ impl InvalidationHandler for Invalidator {
     fn changed(&self, changes: Changes) -> BoxFuture<'_> {
         Box::pin(async move {
             if let Some(state) = self.0.upgrade() {
+                let _unacknowledged = state.restart.unacknowledged.token();
                 state.handle_changes(changes).await;
             }
         })

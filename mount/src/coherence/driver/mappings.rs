@@ -44,24 +44,26 @@ impl MountState {
 
     /// The offset for `SEEK_DATA`.
     pub async fn next_data(&self, open: &OpenFile, from: u64) -> FsResult<Option<u64>> {
-        let found = open.file.next_data(from).await?;
+        let file = self.file_to_read(open);
+        let found = file.next_data(from).await?;
         if found == Some(from) || !self.may_have_dirty_pages(open.file.inode()) {
             return Ok(found);
         }
         self.write_back_hole(open, from, found).await;
-        Ok(open.file.next_data(from).await?)
+        Ok(file.next_data(from).await?)
     }
 
     /// The offset for `SEEK_HOLE`.
     pub async fn next_hole(&self, open: &OpenFile, from: u64) -> FsResult<Option<u64>> {
-        let mut found = open.file.next_hole(from).await?;
+        let file = self.file_to_read(open);
+        let mut found = file.next_hole(from).await?;
         while let Some(hole) = found
             && self.may_have_dirty_pages(open.file.inode())
         {
-            let end = open.file.next_data(hole).await?;
+            let end = file.next_data(hole).await?;
             self.write_back_hole(open, hole, end).await;
             // If the hole was filled up to the end of the file, there is no further one.
-            let again = open.file.next_hole(hole).await?.unwrap_or(hole);
+            let again = file.next_hole(hole).await?.unwrap_or(hole);
             found = Some(again);
             if end.is_none_or(|end| again < end) || again == hole {
                 break;

@@ -81,7 +81,7 @@ impl MountState {
             self.wait_for_stream(&open.file).await?;
             if is_retry {
                 // This waits out an outage, and replaces cached extents that have become stale.
-                Box::pin(open.file.attr_placed()).await?;
+                Box::pin(self.file_to_read(open).attr_placed()).await?;
             }
             let found = self.read(open, offset, len).await?;
             let found_len: u64 = found.0.iter().map(|piece| piece.len() as u64).sum();

@@ -3,11 +3,12 @@
 import contextlib
 import itertools
 import mmap
+import multiprocessing
 import os
 import random
 import subprocess
 
-from rig import mount, opened, quarry, run
+from rig import mount, opened, quarry, run, until
 
 PAGE = mmap.PAGESIZE
 MAPPED = 3 * PAGE
@@ -123,6 +124,62 @@ def a_dirty_page_undoes_no_remote_truncation():
         os.truncate(there / str(size), size)
         mapping.flush()
         assert quarry("cat", f"/{size}") == (b"x" * PAGE + b"y" * 10 + b"x" * 90)[:size]
+
+
+def a_dirty_page_undoes_no_append():
+    here = mount("here")
+    (here / "log").write_bytes(header := b"." * 8)
+    mapping, reader = mmap.mmap(opened(here / "log"), len(header)), os.open(here / "log", os.O_RDONLY)
+    records = [b"%6d\n" % number for number in range(300)]
+    # A page fault would stop all threads of one interpreter.
+    processes = multiprocessing.get_context("fork")
+    is_done = processes.Event()
+
+    def store():
+        while not is_done.wait(random.random() * 0.002):
+            mapping[:] = header
+
+    def follow():
+        while not is_done.wait(random.random() * 0.001):
+            os.read(reader, PAGE)
+
+    others = [processes.Process(target=call, daemon=True) for call in (store, follow)]
+    for other in others:
+        other.start()
+    log = opened(here / "log", os.O_APPEND)
+    for record in records:
+        os.write(log, record)
+        os.fsync(log)
+    is_done.set()
+    for other in others:
+        other.join()
+    mapping.flush()
+    assert quarry("cat", "/log") == header + b"".join(records)
+    assert not any(other.exitcode for other in others)
+
+
+def the_readers_of_a_file_with_lost_writes_stay_coherent():
+    here, there = mount("here"), mount("there")
+    quarry("quota", "set", "/", "--bytes", "100K")
+    for is_reported, is_changed_here in itertools.product([True, False], repeat=2):
+        name = f"{is_reported}-{is_changed_here}"
+        (here / name).write_bytes(b"old")
+        reader, writer = os.open(here / name, os.O_RDONLY), opened(here / name)
+        os.write(writer, b"x" * 200_000)
+        if is_reported:
+            with contextlib.suppress(OSError):
+                os.fsync(writer)
+            assert os.pread(reader, PAGE, 0) == b"old"
+        else:
+            # The commit fails in the background. Another machine's change makes the kernel ask for the size again.
+            until(lambda name=name, reader=reader: os.utime(there / name) or os.fstat(reader).st_size == 3)
+        with open((here if is_changed_here else there) / name, "ab", buffering=0) as log:
+            log.write(b" and new")
+            if not is_changed_here:
+                os.fsync(log)
+            assert os.pread(reader, PAGE, 0) == b"old and new", name
+        with contextlib.suppress(OSError):
+            os.close(writer)
 
 
 def a_lost_append_is_reported_and_leaves_no_zeros():

@@ -43,6 +43,8 @@ scripted! { "sizes.py":
 scripted! { "io_paths.py":
     every_kind_of_io_sees_the_others
     a_dirty_page_undoes_no_remote_truncation
+    a_dirty_page_undoes_no_append
+    the_readers_of_a_file_with_lost_writes_stay_coherent
     a_lost_append_is_reported_and_leaves_no_zeros
     a_new_file_stays_in_the_page_cache
     a_rename_commits_a_store_to_a_page_that_was_never_read
@@ -75,6 +77,7 @@ scripted! { "restore.py": a_restore_fails_all_that_was_open }
 scripted! { "restarts.py":
     a_takeover_keeps_everything
     a_takeover_keeps_the_queue_of_an_existing_directory
+    a_takeover_leaves_no_old_page_behind_a_dirty_one
     a_crash_fails_only_what_it_lost
     a_crash_reports_queued_changes
     a_restart_lets_no_rollback_cut_off_other_records

@@ -158,6 +158,31 @@ def a_takeover_keeps_everything():
         assert not is_locked(there / name, lock)
 
 
+def a_takeover_leaves_no_old_page_behind_a_dirty_one():
+    os.environ["QUARRY_TEST_FAULT_POINTS"] = os.getcwd()
+    here, there = mount("here"), mount("there")
+    (there / "file").write_bytes(b"o" * 3 * mmap.PAGESIZE)
+    mapping, writer = mmap.mmap(opened(here / "file"), 0), opened(there / "file")
+    assert mapping[:1] == mapping[-1:] == b"o"
+
+    def change():
+        began = time.monotonic()
+        os.pwrite(writer, b"n", len(mapping) - 1)
+        os.fsync(writer)
+        waited = time.monotonic() - began
+        # Only a mount that has let its lease expire may be behind.
+        assert mapping[-1:] == b"n" or waited > 0.8, waited
+
+    Path("mount-paused").touch()
+    takeover = background(take_over, here)
+    until((held := Path("mount-paused.held")).exists)
+    mapping[:1] = b"d"
+    changing = background(change)
+    time.sleep(0.2)
+    held.unlink()
+    changing.result(60), takeover.result(60)
+
+
 def a_crash_fails_only_what_it_lost():
     here, there = mount("here", "containers"), mount("there")
     check_what_survives(here, there, crash)
