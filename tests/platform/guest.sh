@@ -2,8 +2,8 @@
 # guest.sh COMMAND...: runs a command on Debian 12's kernel, Linux 6.1, in User-Mode Linux. It needs root.
 #
 # The guest has one CPU and only a loopback interface. The command keeps the caller's environment and directory, and its
-# output is printed when it ends. The machine's files are read-only, except within enclose.sh and in QUARRY_TEST_LOGS.
-# /run and TMPDIR are in the guest's memory.
+# output is printed when it ends. The machine's files are read-only, except within enclose.sh and in the directories
+# QUARRY_TEST_LOGS and QUARRY_THRASH_LOGS. /run and TMPDIR are in the guest's memory.
 set -euo pipefail
 
 # The guest's first process.
@@ -23,7 +23,9 @@ boot() {
   chmod 666 /dev/fuse
   ip link set lo up
   hostname localhost
-  for shared in "$work" ${QUARRY_TEST_LOGS:+"$QUARRY_TEST_LOGS"}; do mount -t hostfs -o "$shared" none "$shared"; done
+  for shared in "$work" "${QUARRY_THRASH_LOGS:-}" "${QUARRY_TEST_LOGS:-}"; do
+    [ -z "$shared" ] || mount -t hostfs -o "$shared" none "$shared"
+  done
   ulimit -n 65536
   status=0
   TMPDIR=/run/tmp "$@" >"$work/output" 2>&1 </dev/null || status=$?
