@@ -6,8 +6,6 @@ case ${CARGO_PKG_NAME:-} in
   '') exec "$@" ;;
   quarry-admin | quarry-csi | quarry-dashboard | quarry-deploy) level=0 ;;
   quarry-bench | quarry-command | quarry-monitor) level=s ;;
-  # Most of this crate is the control plane. Raft, the state machine and the store are crates of their own.
-  quarry-metaserver) level=s ;;
   # Nothing else is left to compile beside this one.
   quarry-cli) level=s units=4 ;;
   *) level=3 ;;
