@@ -123,7 +123,7 @@ pub use client::writeback::{WritebackCache, WritebackProgress};
 #[doc(hidden)]
 pub use client::{
     connection::handover::SavedPart,
-    writeback::handover::{Audience, TreeAtRisk},
+    writeback::{Author, Journal, JournalEntry},
 };
 pub use config::client_file::{CLUSTER_VARIABLE, ClientFile, MetaAddress};
 pub use config::options::Options;

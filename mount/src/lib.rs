@@ -29,6 +29,8 @@ mod state;
 mod supervisor;
 mod writeback;
 
+#[doc(hidden)]
+pub use lifecycle::losses::acknowledge_losses;
 pub use lifecycle::mountpoint::check_mountpoint;
 #[doc(hidden)]
 pub use lifecycle::mountpoint::{MountEntry, mount_table, mounted_at, resolved};

@@ -4,7 +4,6 @@
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, SessionId};
 use quarry_common::sync::lock;
-use quarry_common::wire::meta::delegation::RECALL_READ_WAIT;
 use quarry_metaserver_state::engine::delegations::Table;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,8 +29,8 @@ struct Inner {
     written: Arc<Table>,
     /// After the last entry that was applied, whose write may be in progress.
     applied: Arc<Table>,
-    /// The holder and the start of each recall, by root.
-    recalled: BTreeMap<InodeId, (SessionId, Instant)>,
+    /// The holder of each recalled delegation, by root.
+    recalled: BTreeMap<InodeId, SessionId>,
 }
 
 impl Inner {
@@ -89,41 +88,26 @@ impl Recalls {
         self.inner().holder(root)
     }
 
-    /// Recalls those of the delegations that still exist. Returns when the latest of their recalls started.
-    pub fn recall(&self, roots: &[InodeId], now: Instant) -> Option<Instant> {
+    /// Recalls those of the delegations that still exist.
+    fn recall(&self, roots: &[InodeId]) {
         let mut inner = self.inner();
-        let (before, mut latest) = (inner.recalled.len(), None);
+        let before = inner.recalled.len();
         for root in roots {
             if let Some(session) = inner.holder(*root) {
-                let (_, since) = inner.recalled.entry(*root).or_insert((session, now));
-                latest = latest.max(Some(*since));
+                inner.recalled.insert(*root, session);
             }
         }
         if inner.recalled.len() > before {
             self.started.notify_waiters();
         }
-        latest
     }
 
     /// Recalls delegations, and waits until they have ended. False if one still exists at `until`.
     pub async fn recall_all(&self, roots: &[InodeId], until: Instant) -> bool {
-        self.recall(roots, Instant::now());
+        self.recall(roots);
         let have_ended = |inner: &Inner| roots.iter().all(|root| inner.holder(*root).is_none());
         let check = |inner: &Inner| have_ended(inner).then_some(());
         self.wait(&self.ended, until, check).await.is_some()
-    }
-
-    /// Recalls delegations, and waits for each until it has ended or its recall is [`RECALL_READ_WAIT`] old, but not
-    /// beyond `until`. A hung holder thus delays reads once, not each of them. True if one of them has ended.
-    pub async fn recall_for_read(&self, roots: &[InodeId], until: Instant) -> bool {
-        self.recall(roots, Instant::now());
-        let mut has_ended = false;
-        for root in roots {
-            let since = self.recall(&[*root], Instant::now());
-            let until = since.map_or(until, |since| until.min(since + RECALL_READ_WAIT));
-            has_ended |= self.recall_all(&[*root], until).await;
-        }
-        has_ended
     }
 
     /// The recalled delegations of a session, except those that it is `returning`. Waits for one until `until`.
@@ -135,7 +119,7 @@ impl Recalls {
     ) -> Vec<InodeId> {
         let check = |inner: &Inner| {
             let recalled = inner.recalled.iter();
-            let own = recalled.filter(|(_, (holder, _))| *holder == session);
+            let own = recalled.filter(|(_, holder)| **holder == session);
             let roots = own.map(|(root, _)| *root);
             let new: Vec<InodeId> = roots.filter(|root| !returning.contains(root)).collect();
             (!new.is_empty()).then_some(new)

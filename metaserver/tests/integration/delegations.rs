@@ -142,7 +142,7 @@ fn reads_snapshots_and_changes_of_others_recall_a_tree() {
 }
 
 #[test]
-fn a_silent_holder_blocks_only_changes_and_only_while_its_session_lasts() {
+fn a_silent_holder_blocks_others_while_its_session_lasts() {
     simulate(async || {
         let mut holder = Cluster::start(1, 3, 600).await;
         holder.open_session().await;
@@ -153,9 +153,16 @@ fn a_silent_holder_blocks_only_changes_and_only_while_its_session_lasts() {
 
         let other = Other::connect(&holder).await;
         let started = Instant::now();
-        assert!(!has_file(&other.link, View::Live, dir).await);
+        let (view, inodes) = (View::Live, vec![dir]);
+        let read = other.link.ask(MetaBody::Read(Read::Stat { view, inodes }));
+        assert_eq!(read.await.unwrap_err().code, Code::Overloaded);
         assert!(started.elapsed() >= RECALL_READ_WAIT);
-        snapshot(&other, 1).await;
+        let take = Op::TakeSnapshot {
+            dir: InodeId::ROOT,
+            name: b"now".to_vec(),
+        };
+        let refused = other.mutate(1, take).await.unwrap_err();
+        assert_eq!(refused.code, Code::Overloaded);
         let (blocked, repeated) =
             tokio::join!(other.mutate(2, create(dir)), poll(&holder, vec![dir]));
         let blocked = blocked.unwrap_err();

@@ -25,7 +25,7 @@ pub type BytesRead = (Vec<Bytes>, MemoryPermit);
 
 impl MountState {
     pub async fn read(&self, open: &OpenFile, offset: u64, len: u32) -> FsResult<BytesRead> {
-        self.hand_over_open(open, false).await?;
+        self.hand_over_open(open).await?;
         let file = self.file_to_read(open);
         if !open.in_snapshot && self.is_direct() {
             // The kernel does not revalidate before a direct read, and cached extents could be
@@ -76,7 +76,7 @@ impl MountState {
         mode: i32,
     ) -> FsResult<()> {
         let end = offset.checked_add(len).ok_or(Errno::EFBIG)?;
-        self.hand_over_open(&open, true).await?;
+        self.hand_over_for(requester, open.file.inode()).await?;
         self.clear_set_id_for_write(requester, open.file.inode())
             .await?;
         let keeps_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
@@ -112,7 +112,7 @@ impl MountState {
     /// Seeks with `SEEK_DATA` or `SEEK_HOLE`. The kernel handles all other modes.
     pub async fn lseek(&self, open: Arc<OpenFile>, offset: i64, whence: i32) -> FsResult<i64> {
         let from = u64::try_from(offset).map_err(|_| Errno::ENXIO)?;
-        self.hand_over_open(&open, false).await?;
+        self.hand_over_open(&open).await?;
         let found = match whence {
             libc::SEEK_DATA => self.next_data(&open, from).await?,
             libc::SEEK_HOLE => self.next_hole(&open, from).await?,
@@ -130,8 +130,8 @@ impl MountState {
         len: u64,
     ) -> FsResult<u32> {
         let len = len.min(COPY_MAX);
-        self.hand_over_open(&from, false).await?;
-        self.hand_over_open(&to, true).await?;
+        self.hand_over_open(&from).await?;
+        self.hand_over_for(requester, to.file.inode()).await?;
         self.clear_set_id_for_write(requester, to.file.inode())
             .await?;
         let source = self.file_to_read(&from);

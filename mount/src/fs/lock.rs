@@ -119,6 +119,7 @@ impl MountState {
     /// Locks or unlocks. With `signalled`, waits for the lock until a signal arrives.
     pub async fn lock(
         &self,
+        uid: u32,
         handle: FileHandle,
         wanted: LockRequest,
         signalled: Option<oneshot::Receiver<()>>,
@@ -131,14 +132,19 @@ impl MountState {
                 _ => Ok(()),
             };
         }
-        self.hand_over_open(&open, false).await?;
         let Some(lock) = wanted.lock()? else {
+            let committed = self.commit_before_unlock(uid, &open.file).await;
             let range = wanted.start..wanted.end;
             open.file.unlock(wanted.kind, wanted.owner, range).await?;
             self.settle(&open);
             // The caller must learn if the lock was lost before.
-            return Ok(open.file.check()?);
+            return Ok(open.file.check().and(committed)?);
         };
+        self.hand_over_open(&open).await?;
+        if lock.mode == LockMode::Shared && open.file.has_exclusive_lock() {
+            // It may take the place of an exclusive lock.
+            self.commit_queue(uid).await?;
+        }
         self.claim_for(handle, &open, &lock).await?;
         if signalled.is_none() && lock.kind == LockKind::Whole && open.file.has_locks() {
             self.catch_up_with_closes(&[open.file.inode()]).await;
@@ -200,7 +206,7 @@ impl MountState {
 
     /// Handles close(2): commits writes and releases the process's range locks, including those
     /// taken through other descriptors.
-    pub async fn flush(&self, open: Arc<OpenFile>, owner: LockOwner) -> FsResult<()> {
+    pub async fn flush(&self, uid: u32, open: Arc<OpenFile>, owner: LockOwner) -> FsResult<()> {
         if open.in_snapshot {
             return Ok(());
         }
@@ -211,6 +217,7 @@ impl MountState {
             // The next machine must find all that the database has written. Its own descriptors report a failure.
             Box::pin(self.commit_beside(&attr)).await.ok();
         }
+        let committed = self.commit_before_unlock(uid, &open.file).await;
         lock(&open.lockers).remove(&owner);
         let unlocked = open.file.close_locks(LockKind::Ranges, owner);
         let synced = self.sync(open.clone()).await;
@@ -218,7 +225,8 @@ impl MountState {
         self.watch_contention(&open.file).await;
         unlocked?;
         self.settle(&open);
-        synced
+        synced?;
+        Ok(committed?)
     }
 
     /// Finds a lock that conflicts with a request.
@@ -228,7 +236,7 @@ impl MountState {
         wanted: LockRequest,
     ) -> FsResult<LockInfo> {
         let lock = wanted.lock()?.ok_or(Errno::EINVAL)?;
-        self.hand_over_open(&open, false).await?;
+        self.hand_over_open(&open).await?;
         let conflicting_lock =
             if open.in_snapshot { None } else { open.file.conflicting_lock(lock).await? };
         Ok(match conflicting_lock {

@@ -213,7 +213,6 @@ impl FileSystem {
                 biased;
                 done = &mut work => match done {
                     Ok(done) => {
-                        state.record_trees();
                         finish(&state, reply, done);
                         state.metrics.record(what, began_at, None);
                     }
@@ -257,10 +256,11 @@ impl FileSystem {
         reply: ReplyEmpty,
     ) {
         let mut asked = self.state.interrupts.begin(request.unique(), request.pid());
+        let uid = request.uid();
         let (signal, signalled) = oneshot::channel();
         let state = self.state.clone();
         self.spawn(async move {
-            let work = state.lock(handle, wanted, waits.then_some(signalled));
+            let work = state.lock(uid, handle, wanted, waits.then_some(signalled));
             tokio::pin!(work);
             let given_up = async {
                 asked.is_signalled().await;

@@ -10,7 +10,11 @@ use quarry_common::error::Code;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::NAME_LEN_MAX;
 use quarry_common::wire::meta::{Attr, FileKind, NewMode, NodeKind, Op, RenameMode};
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// A lookup waits this long for the listing of its directory. That lasts longer if another entry is delegated to a client
+/// that is stuck.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The permission bits of a mode.
 pub fn permissions(mode: u32) -> u16 {
@@ -82,7 +86,8 @@ impl MountState {
         }) {
             let most = PAGE_ENTRIES.1;
             // A user may have search permission without read permission.
-            if let Err(error) = self.client.list_page(parent, None, most, true).await
+            let listing = self.client.list_page(parent, None, most, true);
+            if let Ok(Err(error)) = tokio::time::timeout(LISTING_TIMEOUT, listing).await
                 && error.code != Code::AccessDenied
             {
                 return Err(error.into());
@@ -253,7 +258,7 @@ impl MountState {
         let parent = self.live_dir(parent, name)?;
         self.flush_deferred_by_name(requester, parent, name).await?;
         if let Some(inode) = self.temporary.find_new(parent, name) {
-            self.hand_over(inode, false).await?;
+            self.hand_over(inode).await?;
         }
         let temporary = self.temporary.find_unwritten(parent, name).await;
         let _changing = self.changing_names.mark((parent, name.into()));
@@ -266,7 +271,7 @@ impl MountState {
         }
         if let Some(inode) = temporary {
             // Only a committed removal can be purged.
-            self.hand_over(inode, false).await?;
+            self.hand_over(inode).await?;
             self.temporary.purge(parent, name, inode);
         }
         Ok(())

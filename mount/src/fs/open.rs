@@ -16,7 +16,7 @@ use crate::writeback::QueuedFile;
 use fuser::{Errno, FopenFlags, INodeNo};
 use quarry_client::{ReadTimes, SharedFile};
 use quarry_common::error::Code;
-use quarry_common::ids::{InodeId, LockOwner, Uid, Version};
+use quarry_common::ids::{InodeId, LockOwner, Version};
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::{Attr, FileKind, NewMode, View};
 use std::collections::BTreeMap;
@@ -46,6 +46,8 @@ pub struct OpenFile {
     view: View,
     /// The flags of open(2).
     open_flags: i32,
+    /// The uid that has opened the file. The kernel names no user when it writes back a mapping.
+    pub opener: u32,
     /// The content version at open.
     pub version: ContentVersion,
     /// The file's times at open, if reads update its atime.
@@ -92,6 +94,7 @@ impl OpenFile {
             in_snapshot: false,
             view: View::Live,
             open_flags: flags,
+            opener: 0,
             version,
             reading: None,
             lockers: Mutex::default(),
@@ -123,6 +126,10 @@ impl OpenFile {
 }
 
 impl Reopenable for OpenFile {
+    fn counter(&self) -> u64 {
+        self.opener.into()
+    }
+
     fn entry(&self, handle: u64) -> Entry {
         Entry::File(SavedFile {
             handle,
@@ -144,6 +151,7 @@ impl MountState {
         saved: &SavedFile,
         file: Arc<SharedFile>,
         attr: Option<&Attr>,
+        opener: u32,
     ) -> OpenFile {
         let unknown = ContentVersion {
             version: Version::default(),
@@ -152,6 +160,7 @@ impl MountState {
         let open = OpenFile {
             in_snapshot: saved.view != View::Live,
             view: saved.view,
+            opener,
             ..OpenFile::new(file, saved.flags, unknown, false)
         };
         match attr.filter(|_| !open.in_snapshot) {
@@ -216,7 +225,7 @@ impl MountState {
             let open = OpenFile::new(file, flags, self.kernel.contents(&attr), false);
             return Ok(self.with_options(open, &attr, flags));
         }
-        self.hand_over(inode, is_for_change).await?;
+        self.hand_over(inode).await?;
         let (file, attr) = self.open_live(inode, AccessMask::of_open(flags)).await?;
         if attr.links == 0 && is_for_change && may_retry {
             // If a stale dentry led here, the writes would be lost with the deleted file.
@@ -331,6 +340,7 @@ impl MountState {
                     }
                 };
                 open.version = self.kernel.contents(&attr);
+                open.opener = requester.uid;
                 return Ok((attr, open));
             }
             Ok(made) => made,
@@ -340,6 +350,7 @@ impl MountState {
         let open = OpenFile {
             _new: like_mkstemp.then(|| self.temporary.handle_created(parent, name, attr.inode)),
             _queued,
+            opener: requester.uid,
             ..OpenFile::new(file, flags, version, false)
         };
         let open = self.with_options(open, &attr, flags);
@@ -356,7 +367,7 @@ impl MountState {
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_inode(parent)?;
         requester.check_mapped()?;
-        self.hand_over(parent, true).await?;
+        self.hand_over_for(requester, parent).await?;
         let slot = self.temporary.reserve().await?;
         let (file, attr) = self
             .client
@@ -364,7 +375,10 @@ impl MountState {
             .await?;
         let unnamed = self.temporary.adopt(slot, parent, attr.inode);
         let version = self.kernel.contents(&attr);
-        let open = OpenFile::new(file, flags, version, false);
+        let open = OpenFile {
+            opener: requester.uid,
+            ..OpenFile::new(file, flags, version, false)
+        };
         let open = self.with_options(open, &attr, flags);
         Ok(((attr, open), unnamed))
     }
@@ -393,21 +407,22 @@ impl MountState {
     }
 
     /// Like [`MountState::sync`], but also waits for the changes that `-o writeback` has queued.
-    pub async fn fsync(&self, user: Uid, open: Arc<OpenFile>) -> FsResult<()> {
+    pub async fn fsync(&self, uid: u32, open: Arc<OpenFile>) -> FsResult<()> {
         let queued = if open.in_snapshot {
             Ok(())
         } else {
-            self.sync_delegated(user, open.file.inode()).await
+            self.sync_queue(uid, open.file.inode()).await
         };
         let has_lost = !open.in_snapshot && self.take_unreported(open.file.inode());
-        self.sync(open).await.and(queued)?;
+        self.sync(open).await?;
+        queued?;
         if has_lost { Err(Errno::EIO.into()) } else { Ok(()) }
     }
 
-    /// Prepares an open file for an operation that `-o writeback` does not queue.
-    pub async fn hand_over_open(&self, open: &OpenFile, is_for_change: bool) -> FsResult<()> {
+    /// Prepares an open file for a read or a lock, which `-o writeback` does not answer.
+    pub async fn hand_over_open(&self, open: &OpenFile) -> FsResult<()> {
         if !open.in_snapshot {
-            self.hand_over(open.file.inode(), is_for_change).await?;
+            self.hand_over(open.file.inode()).await?;
         }
         Ok(())
     }

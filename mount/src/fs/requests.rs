@@ -23,7 +23,6 @@ use fuser::{
     ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx,
     ReplyWrite, ReplyXattr, Request, RequestId, TimeOrNow, WriteFlags,
 };
-use quarry_common::ids::Uid;
 use quarry_common::limits::NAME_LEN_MAX;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::ffi::OsStr;
@@ -321,9 +320,10 @@ impl Filesystem for FileSystem {
             state.check_squashed(requester, number, want).await?;
             // An NFS server opens files by their handles, and does not retry.
             let may_retry = state.open_retries.begin(thread) && state.export.is_none();
-            state
-                .open_retries
-                .end(thread, state.open(number, flags.0, may_retry).await)
+            let opened = state.open(number, flags.0, may_retry).await;
+            let mut open = state.open_retries.end(thread, opened)?;
+            open.opener = requester.uid;
+            Ok(open)
         };
         self.answer(request, "open", reply, work, move |state, reply, open| {
             let (flags, version) = (open.flags(), open.version);
@@ -481,9 +481,10 @@ impl Filesystem for FileSystem {
         owner: LockOwner,
         reply: ReplyEmpty,
     ) {
+        let uid = request.uid();
         let work = move |state: Arc<MountState>| async move {
             let open = state.files.get(handle)?;
-            state.flush(open, owner).await
+            state.flush(uid, open, owner).await
         };
         // Every child that a process starts closes its inherited files, on an idle mount too.
         self.answer(request, Operation::uncached("close"), reply, work, nothing);
@@ -579,9 +580,9 @@ impl Filesystem for FileSystem {
         _data_alone: bool,
         reply: ReplyEmpty,
     ) {
-        let user = Uid(request.uid());
+        let uid = request.uid();
         let work = move |state: Arc<MountState>| async move {
-            state.fsync(user, state.files.get(handle)?).await
+            state.fsync(uid, state.files.get(handle)?).await
         };
         self.answer(request, "fsync", reply, work, nothing);
     }
@@ -651,8 +652,8 @@ impl Filesystem for FileSystem {
         _data_alone: bool,
         reply: ReplyEmpty,
     ) {
-        let user = Uid(request.uid());
-        let work = move |state: Arc<MountState>| async move { state.fsyncdir(user, number).await };
+        let uid = request.uid();
+        let work = move |state: Arc<MountState>| async move { state.fsyncdir(uid, number).await };
         self.answer(request, Operation::uncached("fsync"), reply, work, nothing);
     }
 
@@ -713,7 +714,7 @@ impl Filesystem for FileSystem {
                     .check_squashed(requester, number, AccessMask::READ)
                     .await?;
             }
-            state.getxattr(number, &name).await
+            state.getxattr(requester, number, &name).await
         };
         let operation = Operation::inspecting("getxattr", number);
         self.answer(request, operation, reply, work, move |_, reply, value| {

@@ -14,7 +14,6 @@ use crate::restart::entry::Risk;
 use crate::state::MountState;
 use bytes::Bytes;
 use fuser::{Errno, FileHandle, RequestId};
-use quarry_common::ids::Uid;
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::Attr;
 use std::ops::Range;
@@ -97,7 +96,6 @@ impl MountState {
             }
             _ => self.store(open, write, write.range()).await?,
         }
-        self.mark_risk(open, Risk::Writes);
         let stored = call.ask(Event::WriteStored);
         if write.path == WritePath::Direct && self.may_hide_dirty_pages(inode) {
             // The next process would let those pages undo the write.
@@ -111,7 +109,7 @@ impl MountState {
         }
         // The kernel syncs buffered `O_DSYNC` writes itself, but not asynchronous direct writes or appends.
         if write.path == WritePath::Direct && write.open_flags & libc::O_DSYNC != 0 {
-            self.fsync(Uid(write.requester.uid), open.clone()).await?;
+            self.fsync(write.requester.uid, open.clone()).await?;
         }
         Ok(call)
     }
@@ -124,10 +122,13 @@ impl MountState {
             .slice((part.start - write.offset) as usize..(part.end - write.offset) as usize);
         if let Some(cache) = &self.writeback {
             open.file.check()?;
-            if cache
-                .write(inode, (!write.is_append()).then_some(part.start), &bytes)
-                .await?
-            {
+            let uid = match write.path {
+                WritePath::Mapped => open.opener,
+                _ => write.requester.uid,
+            };
+            let offset = (!write.is_append()).then_some(part.start);
+            let author = self.permissions.author(uid);
+            if cache.write_by(author, inode, offset, &bytes).await? {
                 return Ok(());
             }
         }
@@ -150,6 +151,7 @@ impl MountState {
             }
             open.file.write_at(part.start, bytes).await?;
         }
+        self.mark_risk(open, Risk::Writes);
         if (self.writeback.as_ref()).is_some_and(|cache| cache.is_near_quota(inode, part.end)) {
             Box::pin(self.sync(open.clone())).await?;
         }

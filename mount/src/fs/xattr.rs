@@ -5,7 +5,7 @@ use crate::coherence::inodes::HasXattrs;
 use crate::fuse::errno::FsResult;
 use crate::permissions::requester::Requester;
 use crate::state::MountState;
-use crate::writeback::PROGRESS;
+use crate::writeback::{LOSSES, PROGRESS};
 use fuser::{Errno, INodeNo, ReplyXattr};
 use quarry_client::Client;
 use quarry_common::acl;
@@ -121,7 +121,12 @@ impl MountState {
         }
     }
 
-    pub async fn getxattr(&self, number: INodeNo, name: &[u8]) -> FsResult<Vec<u8>> {
+    pub async fn getxattr(
+        &self,
+        requester: Requester,
+        number: INodeNo,
+        name: &[u8],
+    ) -> FsResult<Vec<u8>> {
         if name == PROCESS && number == INodeNo::ROOT {
             return Ok(std::process::id().to_string().into_bytes());
         }
@@ -131,6 +136,9 @@ impl MountState {
         }
         if name == PROGRESS && number == INodeNo::ROOT {
             return Ok(self.writeback_progress().ok_or(Errno::EOPNOTSUPP)?);
+        }
+        if name == LOSSES && number == INodeNo::ROOT {
+            return self.losses(requester.uid);
         }
         if name == ORIGIN {
             let (cluster, inode) = (self.client.file().cluster, self.live_inode(number)?);
@@ -246,6 +254,9 @@ impl MountState {
     ) -> FsResult<()> {
         if let Some(probe) = self.kernel.probes.find_by_xattr(name) {
             return Err(probe.hold_lock().await.into());
+        }
+        if name == LOSSES && number == INodeNo::ROOT {
+            return self.acknowledge_losses(requester.uid);
         }
         let _locked = self.kernel.mark_locked(number);
         let inode = self.live_inode(number)?;

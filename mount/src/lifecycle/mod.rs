@@ -1,5 +1,6 @@
 //! Mounting, serving and unmounting.
 
+pub mod losses;
 pub mod mountpoint;
 mod orphan;
 pub mod own_paths;

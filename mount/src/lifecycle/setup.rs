@@ -11,6 +11,7 @@ use crate::options::MountOptions;
 use crate::options::settings::MountSettings;
 use crate::permissions::PermissionMode;
 use crate::restart::Restart;
+use crate::restart::journal::StoredJournal;
 use crate::restart::store::Store;
 use crate::snapshots::SnapshotView;
 use crate::state::handles::Handles;
@@ -214,6 +215,9 @@ pub async fn new_state(
         Some(delay) => Some(Arc::new(WritebackCache::new(client.clone(), delay).await?)),
         None => None,
     };
+    if let Some(cache) = &writeback {
+        cache.keep_journal(Arc::new(StoredJournal::new(store.clone())));
+    }
     let restart = Restart::new(&store, &client);
     let state = Arc::new_cyclic(|itself| MountState {
         itself: itself.clone(),

@@ -36,8 +36,8 @@ pub struct Unmount {
 /// Unmounts a Quarry mount. Returns the pid of its process if that is still exiting.
 ///
 /// # Errors
-/// There is no Quarry mount at the path, or it is in use. After the unmount: `-o writeback` has lost
-/// changes, or could not commit them yet.
+/// There is no Quarry mount at the path, it is in use, or `-o writeback` cannot commit its changes yet. After
+/// the unmount: `-o writeback` has lost changes.
 pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
     let shown = place.display();
     let failed = |text: String| Error::new(Code::Configuration, text);
@@ -64,6 +64,14 @@ pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
     };
     let process = asked.ok().flatten().and_then(|text| text.parse().ok());
     let committed = if asked_in_vain { Ok(()) } else { commit_queue(&at, !how.lazy) };
+    if let Err(error) = &committed
+        && error.code == Code::Unreachable
+    {
+        let text = format!(
+            "{shown} stays mounted, because {error}: check 'quarry status', or discard them with 'quarry umount --force {shown}'"
+        );
+        return Err(Error::new(error.code, text));
+    }
     let mut flags = UnmountFlags::empty();
     flags.set(UnmountFlags::DETACH, how.lazy);
     flags.set(UnmountFlags::FORCE, how.force);
@@ -91,8 +99,7 @@ pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
         );
     }
     // After a lazy unmount, the process lives as long as any file is open.
-    let is_stuck = matches!(&committed, Err(error) if error.code == Code::Unreachable);
-    let left = process.filter(|process| !how.lazy && !is_stuck && !ends(*process));
+    let left = process.filter(|process| !how.lazy && !ends(*process));
     committed.map_err(|error| error.context(format!("{shown} was unmounted")))?;
     Ok(left)
 }
@@ -151,7 +158,7 @@ fn commit_queue(place: &Path, waits: bool) -> Result<()> {
         } else if reached.1.elapsed() > EXIT_TIMEOUT {
             (
                 Code::Unreachable,
-                "the cluster has not confirmed the latest changes: the mount keeps trying for one minute, and then logs their paths",
+                "the cluster has not taken its latest changes yet",
             )
         } else {
             std::thread::sleep(POLL_INTERVAL);

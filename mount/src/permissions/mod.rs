@@ -6,7 +6,7 @@ pub mod requester;
 mod squash;
 
 use crate::permissions::requester::Requester;
-use quarry_client::Client;
+use quarry_client::{Author, Client};
 use quarry_common::acl::Acl;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Gid, InodeId, Uid};
@@ -192,6 +192,13 @@ impl PermissionMode {
             }
             PermissionMode::SingleUser(_) => client.clone(),
         }
+    }
+
+    /// The user whose changes `-o writeback` keeps in order with those of a local uid. It is the author of
+    /// [`PermissionMode::client`].
+    pub fn author(&self, uid: u32) -> Author {
+        let acts_as_callers = matches!(self, Self::Callers | Self::Machine { .. });
+        Author((acts_as_callers && uid != 0).then_some(Uid(uid)))
     }
 
     /// The local uid and gid of a file.

@@ -3,9 +3,10 @@
 //! A later release reads what an earlier one wrote. So variants are only added, at the end, and never changed.
 
 use crate::coherence::inodes::{HasXattrs, Place};
-use quarry_client::{Audience, SavedPart, TreeAtRisk};
+use quarry_client::{JournalEntry, SavedPart};
 use quarry_common::ids::{Gid, InodeId, LockOwner, SessionId, Uid, Version};
 use quarry_common::token::OpenFileToken;
+use quarry_common::wire::meta::delegation::InodeRange;
 use quarry_common::wire::meta::{FileKind, View};
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +21,7 @@ pub enum Entry {
     SnapshotInode(SavedSnapshotInode),
     /// A name in a directory that the kernel may have cached, or whose absence it may have.
     Name(InodeId, Vec<u8>),
-    /// An open file.
+    /// An open file. The counter is the uid that has opened it.
     File(SavedFile),
     /// An open directory.
     Dir(SavedDir),
@@ -31,7 +32,7 @@ pub enum Entry {
     /// A file that has lost writes, which no call has reported yet.
     Unreported(InodeId),
     /// The entry that release 0.4.0 writes in place of [`Entry::TreeWithAudience`].
-    Tree(Box<TreeAtRisk>),
+    Tree(Box<SavedTree>),
     /// An `O_TMPFILE` file.
     Unnamed { parent: InodeId, inode: InodeId },
     /// The latest session with a shard.
@@ -44,8 +45,47 @@ pub enum Entry {
     ClientFile(SavedClientFile),
     /// A local UDP address, which the supervisor keeps open after a crash.
     Address(String),
-    /// A tree of `-o writeback` with changes that are queued or lost.
-    TreeWithAudience(Box<(TreeAtRisk, Audience)>),
+    /// A tree of `-o writeback` whose changes release 0.5.0 has lost, or would lose in a crash.
+    TreeWithAudience(Box<(SavedTree, Audience)>),
+    /// An entry in the journal of `-o writeback`, with its key.
+    Journal(u64, Box<JournalEntry>),
+}
+
+/// See [`Entry::TreeWithAudience`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SavedTree {
+    root: InodeId,
+    parent: InodeId,
+    name: Vec<u8>,
+    ranges: Vec<InodeRange>,
+    reported_by: Vec<Reporter>,
+}
+
+/// The directories above a [`SavedTree`], and its users with the calls that have not reported its loss to them.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Audience {
+    parents: Vec<InodeId>,
+    owed: Vec<(Uid, Reporter)>,
+}
+
+/// A kind of call that reports the loss of a [`SavedTree`].
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Reporter {
+    Sync,
+    SyncAll,
+    Rename,
+}
+
+impl SavedTree {
+    /// The users to whom no sync of the mount point has reported the loss. Root stands for users who are unknown.
+    pub fn uninformed(&self, audience: &Audience) -> Vec<Uid> {
+        let owed = (audience.owed.iter()).filter(|(_, call)| *call == Reporter::SyncAll);
+        let mut users: Vec<Uid> = owed.map(|(uid, _)| *uid).collect();
+        if users.is_empty() && !self.reported_by.contains(&Reporter::SyncAll) {
+            users.push(Uid(0));
+        }
+        users
+    }
 }
 
 /// The text of a client file, with its private key.

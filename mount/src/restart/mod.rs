@@ -2,12 +2,13 @@
 //!
 //! The kernel's connection lives as long as any process has the FUSE device open. The state that the kernel relies on
 //! is kept in shared memory ([`store`], in the format of [`entry`]): unanswered requests, inodes, dentries ([`names`]),
-//! handles, and what a crash would lose ([`risks`]).
+//! handles, the queue of `-o writeback` ([`journal`]), and what a crash would lose ([`risks`]).
 //!
 //! For a takeover, the old process first commits everything and adds its sessions and locks ([`pause`]). In both cases
 //! the new process then builds its own state from the entries ([`restore`]).
 
 pub mod entry;
+pub mod journal;
 pub mod names;
 pub mod pause;
 pub mod restore;

@@ -3,7 +3,7 @@
 //! Inode numbers are the cluster's ids, so only their lookup counts need restoring. In a takeover, nothing here changes
 //! the cluster or answers the kernel: the old process can still go on.
 
-use super::entry::{Entry, FileKey, Paused, Risk, SavedDir, SavedFile};
+use super::entry::{Audience, Entry, FileKey, Paused, Risk, SavedDir, SavedFile};
 use super::store::read_all;
 use crate::coherence::file::ranges::ALL;
 use crate::coherence::file::{Need, PageState};
@@ -30,6 +30,8 @@ const INVALIDATE_TIMEOUT: Duration = Duration::from_millis(100);
 #[derive(Default)]
 struct Inherited {
     files: Vec<SavedFile>,
+    /// The uid that has opened each handle.
+    openers: HashMap<u64, u32>,
     dirs: Vec<SavedDir>,
     snapshot_dirs: Vec<(u64, u64)>,
     names: HashMap<InodeId, Vec<Box<[u8]>>>,
@@ -42,6 +44,7 @@ struct Inherited {
     unnamed: HashMap<InodeId, InodeId>,
     sessions: Vec<SessionId>,
     paused: Vec<Paused>,
+    has_journal: bool,
 }
 
 /// The kernel's cache entries that this process's invalidation stream does not cover.
@@ -71,6 +74,9 @@ impl MountState {
                 .await?;
         }
         let files = self.reopen_files(&mut inherited, is_takeover).await?;
+        if inherited.has_journal {
+            self.replay_journal(store).await?;
+        }
         if !is_takeover {
             self.inherit_sessions(&mut inherited, &files).await?;
         }
@@ -101,8 +107,9 @@ impl MountState {
                 }
                 stale.files.insert(saved.inode, attr.cloned());
             }
+            let opener = inherited.openers[&saved.handle];
             self.files
-                .insert(saved.handle, self.reopen(&saved, file, attr));
+                .insert(saved.handle, self.reopen(&saved, file, attr, opener));
         }
         for open in lost_writes
             .into_iter()
@@ -111,6 +118,9 @@ impl MountState {
             open.file
                 .handle_appends_lost(lost("unsynced writes were lost"));
             self.mark_risk(&open, Risk::Writes);
+            if !is_takeover {
+                self.handle_writes_lost(&open);
+            }
         }
         for (handle, owner) in inherited.lockers {
             self.add_locker(FileHandle(handle), owner);
@@ -134,7 +144,6 @@ impl MountState {
         {
             self.mark_risk(open, Risk::Locks);
         }
-        self.record_trees();
         if is_takeover {
             self.client.claim_sessions().await?;
         }
@@ -191,7 +200,10 @@ impl MountState {
                 self.restart.names.add(dir, &name);
                 inherited.names.entry(dir).or_default().push(name.into());
             }
-            Entry::File(file) => inherited.files.push(file),
+            Entry::File(file) => {
+                inherited.openers.insert(file.handle, counter as u32);
+                inherited.files.push(file);
+            }
             Entry::Dir(dir) => inherited.dirs.push(dir),
             Entry::SnapshotDir { handle, number } => inherited.snapshot_dirs.push((handle, number)),
             Entry::Risk(key, Risk::Writes) => inherited.unsynced.extend([key]),
@@ -200,8 +212,9 @@ impl MountState {
             Entry::ClientFile(_) | Entry::Address(_) => {}
             Entry::Session(session) => inherited.sessions.push(session),
             Entry::Unreported(inode) => self.mark_unreported(inode),
-            Entry::Tree(tree) => self.inherit_loss(*tree),
-            Entry::TreeWithAudience(saved) => self.inherit_loss(saved.0.with_audience(saved.1)),
+            Entry::Tree(tree) => self.inherit_loss(&tree, &Audience::default()),
+            Entry::TreeWithAudience(saved) => self.inherit_loss(&saved.0, &saved.1),
+            Entry::Journal(..) => inherited.has_journal = true,
             Entry::Unnamed { parent, inode } => inherited.unnamed.extend([(inode, parent)]),
             Entry::Paused(saved) => inherited.paused.extend(is_takeover.then_some(*saved)),
         }

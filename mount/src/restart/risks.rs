@@ -7,7 +7,7 @@ use super::entry::{Entry, FileKey, Risk};
 use super::store::Record;
 use crate::fs::open::OpenFile;
 use crate::state::MountState;
-use quarry_client::{SharedFile, TreeAtRisk};
+use quarry_client::SharedFile;
 use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
 use std::collections::HashMap;
@@ -18,7 +18,6 @@ use std::sync::{Arc, Mutex, Weak};
 #[derive(Default)]
 pub struct Risks {
     files: Mutex<HashMap<(FileKey, Risk), Marked>>,
-    trees: Mutex<(Vec<TreeAtRisk>, Vec<Record>)>,
     unreported: Mutex<HashMap<InodeId, Record>>,
 }
 
@@ -78,12 +77,7 @@ impl MountState {
                 }
                 remains
             }
-            Risk::Writes => {
-                let cache = self.writeback.as_ref();
-                cache.is_some_and(|cache| cache.contains(file.inode()) && cache.has_queued())
-                    || !file.is_durable()
-                    || file.appended_losses() != marked.reported_losses
-            }
+            Risk::Writes => !file.is_durable() || file.appended_losses() != marked.reported_losses,
         })
     }
 
@@ -105,22 +99,6 @@ impl MountState {
     /// Removes all risks that have ended in the background.
     pub fn settle_all(&self) {
         lock(&self.restart.risks.files).retain(|(_, risk), marked| self.has_risk(*risk, marked));
-        self.record_trees();
-    }
-
-    /// Records the trees of `-o writeback` that have queued or lost changes.
-    pub fn record_trees(&self) {
-        if let Some(cache) = &self.writeback {
-            let (trees, records) = &mut *lock(&self.restart.risks.trees);
-            if cache.update_at_risk(trees) {
-                let entries = trees
-                    .iter()
-                    .map(|tree| Entry::TreeWithAudience(Box::new((tree.clone(), tree.audience()))));
-                *records = entries
-                    .map(|entry| self.restart.store.add(&entry))
-                    .collect();
-            }
-        }
     }
 
     /// Makes the next fsync(2) of a file fail, also through a new descriptor. A database writes through one descriptor

@@ -26,6 +26,9 @@ const WORD_LEN: usize = size_of::<u64>();
 /// The offset of the entry in a slot.
 const ENTRY_AT: usize = 2 * WORD_LEN;
 
+/// The memory of an entry of this length is freed with it. Otherwise each size of slot would keep its peak.
+const FREED_LEN_MIN: usize = 16 << 10;
+
 /// The first word of a segment that is a buffer.
 const BUFFER: u64 = u64::MAX;
 
@@ -78,16 +81,40 @@ impl Store {
         }))
     }
 
+    /// Opens the store of a process that no longer changes it.
+    pub fn open(file: &File) -> io::Result<Arc<Store>> {
+        let store = Store {
+            file: file.try_clone()?,
+            slots: Mutex::default(),
+        };
+        for _ in 0..file.metadata()?.len() / SEGMENT_LEN as u64 {
+            store.map_segment(&mut lock(&store.slots), libc::MAP_SHARED);
+        }
+        Ok(Arc::new(store))
+    }
+
+    /// The record of a [`Slot`] in a store from [`Store::open`]. Call this once for a slot.
+    pub fn record_at(self: &Arc<Self>, offset: usize) -> Record {
+        let address = lock(&self.slots).segments[offset / SEGMENT_LEN] + offset % SEGMENT_LEN;
+        let store = self.clone();
+        Record { store, address }
+    }
+
     fn add_segment(&self, slots: &mut Slots) -> usize {
-        let offset = slots.segments.len() * SEGMENT_LEN;
+        let len = (slots.segments.len() + 1) * SEGMENT_LEN;
         let mut flags = libc::MAP_SHARED;
-        if let Err(error) = self.file.set_len((offset + SEGMENT_LEN) as u64) {
+        if let Err(error) = self.file.set_len(len as u64) {
             tracing::warn!(
                 "no other process can continue this mount: cannot extend its shared memory: {error}"
             );
             fcntl_add_seals(&self.file, INCOMPLETE).ok();
             flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
         }
+        self.map_segment(slots, flags)
+    }
+
+    fn map_segment(&self, slots: &mut Slots, flags: i32) -> usize {
+        let offset = slots.segments.len() * SEGMENT_LEN;
         let (access, file) = (libc::PROT_READ | libc::PROT_WRITE, self.file.as_raw_fd());
         // SAFETY: the kernel chooses an unused address.
         let mapped = unsafe {
@@ -183,6 +210,20 @@ impl Drop for Record {
     fn drop(&mut self) {
         let mut slots = lock(&self.store.slots);
         let header = self.word(0).fetch_and(u64::MAX << 32, Ordering::SeqCst);
+        if header as u32 as usize >= FREED_LEN_MIN {
+            // SAFETY: this call has no preconditions.
+            let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
+            let start = (self.address + ENTRY_AT).next_multiple_of(page);
+            let end = (self.address + (header >> 32) as usize) / page * page;
+            // SAFETY: these pages lie within the slot and after its header. A failure only keeps them.
+            unsafe {
+                libc::madvise(
+                    start as *mut _,
+                    end.saturating_sub(start),
+                    libc::MADV_REMOVE,
+                )
+            };
+        }
         let free = slots.free.entry((header >> 32) as usize).or_default();
         free.push(self.address);
     }
@@ -203,6 +244,20 @@ impl Buffer {
 /// # Errors
 /// The store is incomplete, or has an entry of a later release.
 pub fn read_all(file: &File) -> Result<Vec<(Entry, u64)>> {
+    let slots = read_slots(file)?.into_iter();
+    Ok(slots.map(|slot| (slot.entry, slot.counter)).collect())
+}
+
+/// An entry that was read from a store.
+pub struct Slot {
+    pub entry: Entry,
+    counter: u64,
+    /// Its place in the file.
+    pub offset: usize,
+}
+
+/// Like [`read_all`], with the places of the entries.
+pub fn read_slots(file: &File) -> Result<Vec<Slot>> {
     let failed =
         |error: io::Error| Error::new(Code::Io, format!("cannot read the mount's state: {error}"));
     if fcntl_get_seals(file).is_ok_and(|seals| seals.contains(INCOMPLETE)) {
@@ -214,9 +269,14 @@ pub fn read_all(file: &File) -> Result<Vec<(Entry, u64)>> {
     let (mut entries, mut segment) = (Vec::new(), vec![0; SEGMENT_LEN]);
     for offset in (0..file.metadata().map_err(failed)?.len()).step_by(SEGMENT_LEN) {
         file.read_exact_at(&mut segment, offset).map_err(failed)?;
+        let slot = |entry, counter, at: usize| Slot {
+            entry,
+            counter,
+            offset: offset as usize + at,
+        };
         if word(&segment, 0) == Some(BUFFER) {
             let request = crate::fuse::pending::saved_part(&segment[WORD_LEN..]);
-            entries.extend(request.map(|request| (Entry::Request(request.to_vec()), 0)));
+            entries.extend(request.map(|request| slot(Entry::Request(request.to_vec()), 0, 0)));
             continue;
         }
         let mut at = 0;
@@ -225,7 +285,11 @@ pub fn read_all(file: &File) -> Result<Vec<(Entry, u64)>> {
         {
             let bytes = &segment[at + ENTRY_AT..][..header as u32 as usize];
             if !bytes.is_empty() {
-                entries.push((codec::decode("the mount's state", bytes)?, counter));
+                entries.push(slot(
+                    codec::decode("the mount's state", bytes)?,
+                    counter,
+                    at,
+                ));
             }
             at += (header >> 32) as usize;
         }

@@ -196,7 +196,7 @@ impl MountState {
         let (client, attr) = match self.snapshots.inodes.get(parent) {
             None => {
                 let dir = self.inodes.inode(parent);
-                self.hand_over(dir, false).await?;
+                self.hand_over(dir).await?;
                 let attr = check(&self.client, dir, 0).await?;
                 (self.client.clone(), attr)
             }

@@ -15,6 +15,11 @@ static NEXT: AtomicU64 = AtomicU64::new(1);
 pub trait Reopenable {
     /// The entry from which that process reopens it.
     fn entry(&self, handle: u64) -> Entry;
+
+    /// The counter of that entry.
+    fn counter(&self) -> u64 {
+        0
+    }
 }
 
 /// A table of open objects by FUSE handle. Handles are unique across tables.
@@ -43,14 +48,20 @@ impl<T: Reopenable> Handles<T> {
     /// Adds an object under a given handle.
     pub fn insert(&self, handle: u64, open: T) {
         NEXT.fetch_max(handle + 1, Ordering::Relaxed);
-        let record = self.store.add(&open.entry(handle));
+        let record = self.record(handle, &open);
         lock(&self.open).insert(handle, (Arc::new(open), record));
+    }
+
+    fn record(&self, handle: u64, open: &T) -> Record {
+        let record = self.store.add(&open.entry(handle));
+        record.counter().store(open.counter(), Ordering::Relaxed);
+        record
     }
 
     /// Brings the entries of all objects up to date.
     pub fn record_again(&self) {
         for (handle, (open, record)) in lock(&self.open).iter_mut() {
-            *record = self.store.add(&open.entry(*handle));
+            *record = self.record(*handle, open);
         }
     }
 

@@ -18,3 +18,4 @@ mod seeds;
 mod sharing;
 mod transport;
 mod world;
+mod writeback;

@@ -88,7 +88,18 @@ impl Frontends {
         wait_until("the mount works again", || {
             Ok(self.server(name).is_ok_and(|server| server != killed)
                 && rustix::fs::statvfs(drill.local().join(name)).is_ok())
-        })
+        })?;
+        Frontends::acknowledge_losses(drill, name)
+    }
+
+    /// Lets the users of a mount go on after a fault that may lose their unsynced data.
+    pub fn acknowledge_losses(drill: &Drill, name: &str) -> Result<()> {
+        // This waits until each queued change is committed or known to be lost.
+        std::fs::File::open(drill.local().join(name))?
+            .sync_all()
+            .ok();
+        let words = format!("mount --acknowledge-loss {name}");
+        quarry_tests::run::ok(&mut admin::command(drill, user_of(name), &words)).map(drop)
     }
 
     /// Signals the process that serves a mount, and returns its id.

@@ -150,6 +150,10 @@ impl Thrasher<'_> {
         if round.allows_errors() {
             self.wait_until_writable()?;
         }
+        if matches!(round, Round::Restore | Round::Outage | Round::PowerCut) {
+            // These can end the mount's session.
+            Frontends::acknowledge_losses(self.drill, "writeback")?;
+        }
         self.workers.ask("progress")?;
         let is_restored = matches!(round, Round::Restore);
         self.replica

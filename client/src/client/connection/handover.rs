@@ -7,6 +7,7 @@ use crate::meta::locks::Locker;
 use crate::meta::session::handover::SavedSession;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, SessionId, Version};
+use quarry_common::locks::LockMode;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{Lock, View};
 use serde::{Deserialize, Serialize};
@@ -216,6 +217,13 @@ impl SharedFile {
             .find(self.inode())?
             .session()
             .ok()?
+    }
+
+    /// Whether the client holds an exclusive lock on the file.
+    pub fn has_exclusive_lock(&self) -> bool {
+        let locked = self.context().shared.locks.find(self.inode());
+        let locks = locked.map_or_else(Vec::new, |locked| locked.all().1);
+        locks.iter().any(|lock| lock.mode == LockMode::Exclusive)
     }
 
     /// Whether the client holds locks on the file, or has just lost them.

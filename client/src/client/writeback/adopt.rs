@@ -11,10 +11,13 @@ use quarry_common::error::{Code, Error, Kind, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::delegation::{ADOPTED_ENTRIES_MAX, DelegationOp, DelegationReply};
 use quarry_common::wire::meta::{Attr, DirEntry, FileKind, Op};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The most directories that are adopted before their first change.
 const AHEAD_MAX: usize = 16;
+
+/// The wait for a listing of the siblings. It lasts longer if one of them is delegated to a client that is stuck.
+const SIBLINGS_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl WritebackCache {
     /// Adopts the directories whose names an operation changes, if that pays.
@@ -89,7 +92,8 @@ impl WritebackCache {
         if attr.size > entries_max {
             return Ok(());
         }
-        let siblings = self.next_siblings(&attr).await.unwrap_or_default();
+        let siblings = tokio::time::timeout(SIBLINGS_TIMEOUT, self.next_siblings(&attr)).await;
+        let siblings = siblings.ok().and_then(Result::ok).unwrap_or_default();
         let ahead = siblings.into_iter().map(|sibling| async move {
             if let Err(error) = self.adopt(client, sibling).await {
                 tracing::debug!(%error, "cannot adopt a directory ahead");
@@ -139,8 +143,7 @@ impl WritebackCache {
             return Err(unexpected("an adopted directory"));
         };
         requesting.finish(adoption.start.map(|start| {
-            let granted = (adoption.time, Instant::now());
-            let mut held = Delegation::empty(session, adoption.root, start, granted);
+            let mut held = Delegation::empty(session, adoption.root, start, Instant::now());
             held.act_as.clone_from(act_as);
             held
         }));

@@ -1,20 +1,16 @@
-//! One delegation as its holder sees it: the tree, the inode ids, the clock and the way to its end. This module performs
+//! One delegation as its holder sees it: the tree, the inode ids and the way to its end. This module performs
 //! no IO and reads no clock.
 
-use super::queue::Origin;
-use super::state::Reporter;
+use super::queue::{Author, Origin};
 use super::tree::Tree;
-use crate::client::namespace::escape::escaped;
-use quarry_common::error::{Error, Result};
-use quarry_common::ids::{InodeId, SessionId, Uid};
+use quarry_common::error::Result;
+use quarry_common::ids::{InodeId, SessionId};
 use quarry_common::predict::Inode;
-use quarry_common::time::Nanos;
 use quarry_common::wire::meta::delegation::{
     Adoption, Allowance, DELEGATED_INODES_MAX, Grant, InodeRange,
 };
 use quarry_common::wire::meta::{Attr, Caller, DirEntry};
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -40,80 +36,27 @@ const CHANGES_FOR_TTL: u64 = 64;
 pub enum Phase {
     /// The client answers for the tree.
     Active,
-    /// The queued changes cannot be committed. Callers wait until they are discarded.
-    Failed(Error),
-    /// Callers wait until the queued changes are committed and the delegation is returned.
+    /// Changes wait until the delegation is returned. Reads are answered until the queued changes are committed.
     Returning,
+    /// The tree shows changes that are lost. All calls wait until the delegation is returned.
+    Damaged,
 }
 
-/// Which directory was delegated, and the ids of everything in it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// Which directory was delegated.
+#[derive(Debug)]
 pub struct Scope {
     /// The root.
     pub root: InodeId,
     /// The directory above the root.
     pub parent: InodeId,
-    /// The root's name there. Empty if the delegation adopts directories, which are then among the ranges.
+    /// The root's name there. Empty if the delegation adopts directories.
     pub name: Vec<u8>,
-    ranges: Vec<InodeRange>,
-    /// The recipients of a loss report. They are saved separately, because release 0.4.0 lacks this field.
-    #[serde(skip)]
-    pub audience: Audience,
-}
-
-/// The directories and the users that a loss in a tree concerns. Later releases read its encoding.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Audience {
-    /// The directories above the adopted ones.
-    parents: BTreeSet<InodeId>,
-    /// The users who changed the tree, with the kinds of calls that have not reported a loss to them.
-    owed: BTreeSet<(Uid, Reporter)>,
-}
-
-impl Audience {
-    /// Records that a user has changed the tree.
-    pub(super) fn add(&mut self, user: Uid) {
-        let calls = [Reporter::Sync, Reporter::SyncAll, Reporter::Rename];
-        self.owed.extend(calls.map(|call| (user, call)));
-    }
-
-    /// Returns whether a call of a user must report the loss, once.
-    pub(super) fn take(&mut self, user: Uid, call: Reporter) -> bool {
-        self.owed.remove(&(user, call))
-    }
 }
 
 impl Scope {
-    /// The new directory, or the adopted ones.
-    pub fn tops(&self) -> Vec<InodeId> {
-        if !self.adopts() {
-            return vec![self.root];
-        }
-        let single = self.ranges.iter().filter(|range| range.count == 1);
-        single.map(|range| range.first).collect()
-    }
-
-    /// Whether a directory is directly above one of the tops.
-    pub fn is_below(&self, dir: InodeId) -> bool {
-        self.parent == dir || self.audience.parents.contains(&dir)
-    }
-
-    /// Whether an inode is in the tree, if it exists.
-    pub fn contains(&self, inode: InodeId) -> bool {
-        inode == self.root || self.ranges.iter().any(|range| range.contains(inode))
-    }
-
     /// Whether the delegation adopts directories.
     pub fn adopts(&self) -> bool {
         self.name.is_empty()
-    }
-
-    /// The place of the tree, for messages.
-    pub fn describe(&self) -> String {
-        if self.adopts() {
-            return "some directories".to_owned();
-        }
-        format!("the new directory '{}'", escaped(&self.name))
     }
 
     /// Whether the root has this name.
@@ -125,7 +68,7 @@ impl Scope {
 /// A delegation that this client holds.
 #[derive(Debug)]
 pub struct Delegation {
-    /// The directories and inode ids that it covers.
+    /// The directory that it began with.
     pub scope: Scope,
     /// The session that holds it.
     pub session: SessionId,
@@ -143,9 +86,9 @@ pub struct Delegation {
     pub last_adopted: Option<InodeId>,
     /// The user who made the last change, or requested the delegation.
     pub act_as: Option<Arc<Caller>>,
+    /// How often a change has followed an uncommitted one of its author in another tree.
+    pub switches: u32,
     changes: u64,
-    /// The metaserver's time at the grant, and when the grant arrived.
-    granted: (Nanos, Instant),
     unused: VecDeque<InodeRange>,
     /// The size of the last range of ids.
     last_count: u32,
@@ -163,37 +106,35 @@ impl Delegation {
         now: Instant,
     ) -> Result<Delegation> {
         let start = (grant.inodes, Allowance::UNLIMITED);
-        let mut held = Delegation::empty(session, root.inode, start, (root.btime, now));
+        let mut held = Delegation::empty(session, root.inode, start, now);
         (held.scope.parent, held.scope.name) = (root.parent, name.to_vec());
         held.tree.add_top(Inode::root(root.clone(), grant)?, None);
         Ok(held)
     }
 
-    /// A delegation without directories. `granted` is the metaserver's time, and the arrival of its reply.
+    /// A delegation without directories.
     pub fn empty(
         session: SessionId,
         root: InodeId,
         (ids, allowance): (InodeRange, Allowance),
-        granted: (Nanos, Instant),
+        now: Instant,
     ) -> Delegation {
         Delegation {
             scope: Scope {
                 root,
                 parent: root,
                 name: Vec::new(),
-                ranges: vec![ids],
-                audience: Audience::default(),
             },
             session,
             tree: Tree::default(),
             phase: Phase::Active,
-            changed_at: granted.1,
-            cached_until: granted.1,
+            changed_at: now,
+            cached_until: now,
             allowance,
             last_adopted: None,
             act_as: None,
+            switches: 0,
             changes: 0,
-            granted,
             unused: VecDeque::from([ids]),
             last_count: ids.count,
         }
@@ -201,12 +142,8 @@ impl Delegation {
 
     /// Adds a directory that the metaserver has adopted.
     pub fn adopt(&mut self, adoption: Adoption, entries: Vec<DirEntry>, now: Instant) {
-        let (first, count) = (adoption.attr.inode, 1);
-        self.scope.ranges.push(InodeRange { first, count });
-        self.scope.audience.parents.insert(adoption.attr.parent);
-        (self.last_adopted, self.changed_at) = (Some(first), now);
-        // No change may be dated before the directory's last one.
-        self.granted = (self.time(now).max(adoption.time), now);
+        self.last_adopted = Some(adoption.attr.inode);
+        self.changed_at = now;
         let top = Inode::existing(adoption.attr, adoption.xattrs);
         self.tree.add_top(top, Some(entries));
     }
@@ -228,32 +165,24 @@ impl Delegation {
         }
     }
 
-    /// The metaserver's time, slightly behind, so that the metaserver accepts it whatever this machine's clock says.
-    pub fn time(&self, now: Instant) -> Nanos {
-        let (time, at) = self.granted;
-        let elapsed = i64::try_from(now.saturating_duration_since(at).as_nanos());
-        Nanos(time.0.saturating_add(elapsed.unwrap_or(i64::MAX)))
-    }
-
     /// The origin for a change by `act_as`. It is that of the last change if the difference has no effect, because each
     /// new origin ends a batch.
     pub fn origin(&self, act_as: &Option<Arc<Caller>>, creates: bool) -> Origin {
         let is_superuser =
             |of: &Option<Arc<Caller>>| of.as_ref().is_some_and(|caller| caller.superuser);
-        if !creates && is_superuser(act_as) && is_superuser(&self.act_as) {
-            self.last_origin()
-        } else {
-            Origin {
-                root: self.scope.root,
-                act_as: act_as.clone(),
-            }
+        let mut origin = self.last_origin(Author::of(act_as));
+        if creates || !is_superuser(act_as) || !is_superuser(&self.act_as) {
+            origin.act_as.clone_from(act_as);
         }
+        origin
     }
 
-    /// The origin of the last change.
-    pub fn last_origin(&self) -> Origin {
+    /// The origin for a change that needs no permission, and so can be committed as the user of the last one.
+    pub fn last_origin(&self, author: Author) -> Origin {
         Origin {
+            session: self.session,
             root: self.scope.root,
+            author,
             act_as: self.act_as.clone(),
         }
     }
@@ -296,7 +225,6 @@ impl Delegation {
 
     /// Adds a range of ids.
     pub fn handle_reserved(&mut self, range: InodeRange) {
-        self.scope.ranges.push(range);
         self.unused.push_back(range);
         self.last_count = range.count;
     }

@@ -1,8 +1,9 @@
 //! The flusher: the task that commits batches, one at a time, and returns delegations.
 
 use super::Shared;
-use super::delegation::Scope;
-use super::jobs::{Commit, Damage, Job};
+use super::jobs::{Commit, Job};
+use super::journal::{Fact, SentBatch};
+use super::losses::Damage;
 use super::queue::Step;
 use crate::client::namespace::escape::escaped;
 use crate::context::commit::RETRIES_MAX;
@@ -16,7 +17,8 @@ use quarry_common::limits::SMALL_CHUNK_LEN_MAX;
 use quarry_common::retry::Backoff;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::delegation::{Batch, BatchStep, DelegationOp, DelegationReply};
-use quarry_common::wire::meta::{Caller, Op, OpReply, Read, ReadReply, SetAttr, View};
+use quarry_common::wire::meta::{Op, OpReply, SetAttr};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
@@ -24,7 +26,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// The changes were answered already, so no timeout of the client applies to their commit.
-const NO_DEADLINE: Duration = Duration::from_secs(10 * 365 * 86_400);
+pub const NO_DEADLINE: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
@@ -39,6 +41,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Open files whose attributes one request fetches.
 const STAT_BATCH: usize = 1_000;
+
+/// Directories whose paths one request fetches.
+const PATHS_BATCH: usize = 256;
 
 const READ_WRITE: u8 = OpenFileToken::READ | OpenFileToken::WRITE;
 
@@ -73,7 +78,7 @@ impl Outgoing {
                     new_inode: None,
                     op,
                 };
-                (step, Some((offset, data.into())))
+                (step, Some((offset, data)))
             }
         };
         let written = Vec::new();
@@ -96,6 +101,39 @@ impl Outgoing {
     }
 }
 
+/// Joins the writes to each file, in the place of the last one. That changes no result, because a batch is atomic.
+pub fn coalesce(steps: Vec<Step>) -> Vec<Step> {
+    let mut last_writes = HashMap::new();
+    for (at, step) in steps.iter().enumerate() {
+        if let Step::Write { inode, .. } = step {
+            last_writes.insert(*inode, at);
+        }
+    }
+    let mut earlier = HashMap::<InodeId, Vec<u8>>::new();
+    let mut joined = Vec::with_capacity(steps.len());
+    for (at, mut step) in steps.into_iter().enumerate() {
+        if let Step::Write {
+            inode,
+            offset,
+            data,
+            ..
+        } = &mut step
+        {
+            if last_writes[inode] != at {
+                earlier.entry(*inode).or_default().extend_from_slice(data);
+                continue;
+            }
+            if let Some(mut all) = earlier.remove(inode) {
+                *offset -= all.len() as u64;
+                all.extend_from_slice(data);
+                *data = all.into();
+            }
+        }
+        joined.push(step);
+    }
+    joined
+}
+
 /// Runs the flusher. It never ends.
 pub async fn run(shared: Arc<Shared>) {
     loop {
@@ -106,12 +144,18 @@ pub async fn run(shared: Arc<Shared>) {
                 continue;
             }
             Job::Commit(commit) => {
-                let root = commit.origin.root;
                 let result = shared.commit(commit).await;
-                shared.update(|state, _| state.handle_committed(root, result));
+                let damage =
+                    shared.update(|state, now| state.handle_committed(result, now.instant));
+                if let Some(damage) = damage {
+                    shared.report(&damage).await;
+                    // The latest first, so that a crash leaves a prefix.
+                    shared.remove_from_journal(damage.keys.into_iter().rev());
+                    shared.update(|state, _| state.queue.remove_taken());
+                }
             }
             Job::Reserve(session, root, inodes) => {
-                let reply = shared.send(session, None, DelegationOp::Reserve { root, inodes });
+                let reply = shared.send(session, DelegationOp::Reserve { root, inodes });
                 let range = match reply.await {
                     Ok(OpReply::Delegation(DelegationReply::Reserved(range))) => Some(range),
                     _ => None,
@@ -119,10 +163,6 @@ pub async fn run(shared: Arc<Shared>) {
                 shared.update(|state, _| state.handle_reserved(root, range));
             }
             Job::Return(session, roots) => shared.give_back(session, roots).await,
-            Job::Discard(damage) => {
-                shared.report(&damage).await;
-                shared.update(|state, _| state.handle_discarded(damage.scope, damage.error));
-            }
         }
         shared.changed.notify_waiters();
     }
@@ -165,17 +205,59 @@ impl Shared {
     }
 
     /// Applies an operation exactly once, and never in another session: other clients may own the names by then.
-    async fn send(
-        &self,
-        session: SessionId,
-        act_as: Option<&Caller>,
-        op: DelegationOp,
-    ) -> Result<OpReply> {
+    async fn send(&self, session: SessionId, op: DelegationOp) -> Result<OpReply> {
         self.check_session(session)?;
         let (op, deadline) = (Op::Delegation(op), Instant::now() + NO_DEADLINE);
         let sessions = self.sessions(session.shard());
-        let done = sessions.send_once_in(Some(session), act_as, op, deadline);
+        let done = sessions.send_once_in(Some(session), None, op, deadline);
         Ok(done.await?.1)
+    }
+
+    /// Like [`Shared::send`] for the batch of a commit. The journal has the request until it has the outcome.
+    async fn send_batch(&self, commit: &Commit, batch: Batch) -> Result<()> {
+        let session = commit.origin.session;
+        self.check_session(session)?;
+        let deadline = Instant::now() + NO_DEADLINE;
+        let sessions = self.sessions(session.shard());
+        let request = sessions.begin_in(Some(session), deadline).await?;
+        let op = Op::Delegation(DelegationOp::Batch(batch));
+        let sent = || {
+            Fact::Sent(SentBatch {
+                origin: commit.origin.clone(),
+                number: request.number(),
+                op: op.clone(),
+                keys: commit.keys.clone(),
+            })
+        };
+        let key = self.update(|state, _| state.journal.add(sent));
+        let act_as = commit.origin.act_as.as_deref();
+        let reply = request.send(act_as.into(), &op, deadline).await;
+        let result = reply.and_then(|reply| self.handle_applied(reply));
+        let committed = if result.is_ok() { &commit.keys[..] } else { &[] };
+        self.remove_from_journal(committed.iter().copied().chain([key]));
+        // Only now may the metaserver forget its reply.
+        drop(request);
+        result
+    }
+
+    /// Passes the tokens in the reply to a batch to their files.
+    pub(super) fn handle_applied(&self, reply: OpReply) -> Result<()> {
+        let OpReply::Delegation(DelegationReply::Applied { openings }) = reply else {
+            return Err(unexpected("the result of a batch"));
+        };
+        for token in openings {
+            if let Some(file) = self.client.shared_if_open(token.inode) {
+                file.handle_granted(token.may, Some(token));
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes entries without the state's lock, so that callers need not wait.
+    fn remove_from_journal(&self, keys: impl Iterator<Item = u64>) {
+        if let Some(journal) = self.update(|state, _| state.journal.journal.clone()) {
+            keys.for_each(|key| journal.remove(key));
+        }
     }
 
     async fn give_back(&self, session: SessionId, roots: Vec<InodeId>) {
@@ -191,7 +273,7 @@ impl Shared {
         let op = DelegationOp::Return {
             roots: roots.clone(),
         };
-        let returned = self.send(session, None, op).await;
+        let returned = self.send(session, op).await;
         self.update(|state, _| {
             state.handle_returned(&roots);
             if let Err(error) = returned
@@ -244,39 +326,24 @@ impl Shared {
         }
     }
 
-    async fn commit(&self, commit: Commit) -> Result<()> {
-        let (session, origin) = (commit.session, commit.origin);
-        let mut rest: Vec<Outgoing> = commit.steps.into_iter().map(Outgoing::new).collect();
-        self.upload_with_retries(session, &mut rest).await?;
-        let (mut count, mut rewrites, mut backoff) = (rest.len(), 0, BACKOFF);
-        while !rest.is_empty() {
-            count = count.min(rest.len());
-            let steps: Vec<_> = rest[..count].iter().map(|one| one.step.clone()).collect();
+    async fn commit(&self, mut commit: Commit) -> Result<()> {
+        let session = commit.origin.session;
+        let steps = coalesce(std::mem::take(&mut commit.steps)).into_iter();
+        let mut outgoing: Vec<Outgoing> = steps.map(Outgoing::new).collect();
+        self.upload_with_retries(session, &mut outgoing).await?;
+        let (mut rewrites, mut backoff) = (0, BACKOFF);
+        loop {
+            let steps: Vec<_> = outgoing.iter().map(|one| one.step.clone()).collect();
             let open = steps
                 .iter()
                 .filter_map(|step| token_for(step, &commit.open));
             let batch = Batch {
-                root: origin.root,
+                root: commit.origin.root,
                 open: open.collect(),
                 steps,
                 is_last: false,
             };
-            let sent = self.send(
-                session,
-                origin.act_as.as_deref(),
-                DelegationOp::Batch(batch),
-            );
-            match sent.await {
-                Ok(OpReply::Delegation(DelegationReply::Applied { openings })) => {
-                    for token in openings {
-                        if let Some(file) = self.client.shared_if_open(token.inode) {
-                            file.handle_granted(token.may, Some(token));
-                        }
-                    }
-                    rest.drain(..count);
-                }
-                Ok(_) => return Err(unexpected("the result of a batch")),
-                Err(error) if error.code == Code::TooBig && count > 1 => count /= 2,
+            match self.send_batch(&commit, batch).await {
                 Err(error) if is_transient(&error) => {
                     tracing::debug!(%error, "commit delayed, retrying");
                     tokio::time::sleep(backoff.next_delay()).await;
@@ -287,47 +354,39 @@ impl Shared {
                         && rewrites < RETRIES_MAX =>
                 {
                     rewrites += 1;
-                    self.upload_with_retries(session, &mut rest).await?;
+                    self.upload_with_retries(session, &mut outgoing).await?;
                 }
-                Err(error) => return Err(error),
+                result => return result,
             }
         }
-        Ok(())
     }
 
-    /// Fails the open files of a tree that loses changes, and logs the paths.
+    /// Fails the open files that have lost data, and logs the paths of all lost changes.
     pub(super) async fn report(&self, damage: &Damage) {
-        let open = damage.inodes.iter();
-        for file in open.filter_map(|inode| self.client.shared_if_open(*inode)) {
+        let Some(first) = damage.losses.first() else {
+            return;
+        };
+        let files = damage.files.iter();
+        for file in files.filter_map(|inode| self.client.shared_if_open(*inode)) {
             // The file is unusable at once. Only a commit of its own can make this wait.
-            let _elapsed = timeout(REPORT_TIMEOUT, file.give_up(damage.error.clone())).await;
+            let _elapsed = timeout(REPORT_TIMEOUT, file.give_up(first.error())).await;
         }
-        let tops = damage.paths.keys().copied().collect();
-        let tops = self.paths_of(&damage.scope, tops).await;
-        tracing::error!("{}", damage.error);
-        for (top, paths) in tops.iter().zip(damage.paths.values()) {
-            for path in paths {
-                tracing::error!("not committed: {top}{}", escaped(path));
+        for loss in &damage.losses {
+            tracing::error!("{}", loss.error());
+        }
+        for some in damage.paths.chunks(PATHS_BATCH) {
+            let tops: Vec<InodeId> = some.iter().map(|lost| lost.top).collect();
+            let found = timeout(REPORT_TIMEOUT, self.client.paths(InodeId::ROOT, &tops)).await;
+            let mut found = found.into_iter().flatten().flatten();
+            for lost in some {
+                let top = match found.next() {
+                    Some(Ok(path)) => format!("/{}", escaped(&path)),
+                    _ => lost.label.clone(),
+                };
+                for path in &lost.below {
+                    tracing::error!("not committed: {top}{}", escaped(path));
+                }
             }
         }
-    }
-
-    /// The paths of some tops of a tree, for the log.
-    pub(super) async fn paths_of(&self, scope: &Scope, tops: Vec<InodeId>) -> Vec<String> {
-        let read = self.client.read(Read::Paths {
-            view: View::Live,
-            base: InodeId::ROOT,
-            inodes: tops.clone(),
-        });
-        let mut found = match timeout(REPORT_TIMEOUT, read).await {
-            Ok(Ok(ReadReply::Paths(paths))) => paths.into_iter(),
-            _ => Vec::new().into_iter(),
-        };
-        let path_of = |top| match found.next() {
-            Some(Ok(path)) => format!("/{}", escaped(&path)),
-            _ if scope.adopts() => format!("(directory {top})"),
-            _ => format!(".../{}", escaped(&scope.name)),
-        };
-        tops.into_iter().map(path_of).collect()
     }
 }

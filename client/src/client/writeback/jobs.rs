@@ -1,31 +1,25 @@
 //! Schedules the background tasks of the write-back cache, and applies their results to its state. This module performs
 //! no IO and reads no clock.
 
-use super::delegation::{Delegation, Phase, Scope};
-use super::queue::{Origin, Step};
-use super::state::{Loss, State};
-use super::tree::Node;
-use quarry_common::error::{Code, Error, Result};
+use super::delegation::Delegation;
+use super::losses::Damage;
+use super::queue::{Author, Origin, Step};
+use super::state::State;
+use quarry_common::error::Result;
 use quarry_common::ids::{InodeId, SessionId, ShardId};
 use quarry_common::wire::meta::delegation::{
     Adoption, DELEGATIONS_PER_SESSION_MAX, InodeRange, RECALL_BACKOFF, RecallPoll,
 };
 use quarry_common::wire::meta::{Caller, DirEntry};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 /// From this many delegations on, each new one replaces the one that was changed least recently.
 const ACTIVE_MAX: usize = DELEGATIONS_PER_SESSION_MAX * 3 / 4;
 
-/// The losses that are remembered for their reports.
-const LOSSES_MAX: usize = 1_024;
-
 /// The next piece of work for the flusher.
 #[derive(Debug)]
 pub enum Job {
-    /// Fail the open files, log the paths, and call [`State::handle_discarded`].
-    Discard(Damage),
     /// Return delegations, and call [`State::handle_returned`].
     Return(SessionId, Vec<InodeId>),
     /// Request this many ids, and call [`State::handle_reserved`].
@@ -39,27 +33,14 @@ pub enum Job {
 /// A batch to commit.
 #[derive(Debug)]
 pub struct Commit {
-    /// The session that holds the delegation.
-    pub session: SessionId,
     /// The tree and the user.
     pub origin: Origin,
     /// The changes.
     pub steps: Vec<Step>,
+    /// Their keys in the journal.
+    pub keys: Vec<u64>,
     /// The new files that are still open, and need tokens.
     pub open: Vec<InodeId>,
-}
-
-/// The loss to a tree if its queued changes are discarded.
-#[derive(Debug)]
-pub struct Damage {
-    /// The tree.
-    pub scope: Scope,
-    /// The error for callers.
-    pub error: Error,
-    /// The changed paths below each top of the tree.
-    pub paths: BTreeMap<InodeId, Vec<Vec<u8>>>,
-    /// The inodes whose open files must fail.
-    pub inodes: Vec<InodeId>,
 }
 
 impl State {
@@ -78,6 +59,7 @@ impl State {
             self.shard = shard;
         }
         let may = self.shard == shard
+            && !self.queue.is_stalled()
             && self.backoff_until.is_none_or(|until| until <= now)
             && self.delegations.len() + self.requesting < DELEGATIONS_PER_SESSION_MAX;
         self.requesting += usize::from(may);
@@ -100,11 +82,13 @@ impl State {
         self.has_work = true;
     }
 
-    /// The delegations that could adopt a directory for a user, the newest first.
+    /// The delegations that could adopt a directory for a user, the newest first. Each user gets a tree of their own,
+    /// because a batch has one user and the changes of a tree stay in order.
     pub fn joinable(&self, act_as: &Option<Arc<Caller>>) -> Vec<InodeId> {
         let all = self.delegations.iter().rev();
+        let own = all.filter(|held| Author::of(&held.act_as) == Author::of(act_as));
         let fit =
-            all.filter(|held| held.is_active() && held.scope.adopts() && self.serves(held, act_as));
+            own.filter(|held| held.is_active() && held.scope.adopts() && self.serves(held, act_as));
         fit.map(|held| held.scope.root).collect()
     }
 
@@ -180,21 +164,14 @@ impl State {
                 held.begin_return();
             }
             let root = held.scope.root;
-            match &held.phase {
-                Phase::Active => wake(held.changed_at + self.idle_after),
-                Phase::Failed(_) => {}
-                Phase::Returning if self.queue.first_of(root).is_some() => {
-                    self.queue.hurry(self.queue.last());
-                }
-                Phase::Returning if held.cached_until > now => wake(held.cached_until),
-                Phase::Returning => returnable.push((held.session, root)),
-            }
-        }
-        for held in &self.delegations {
-            if let Phase::Failed(cause) = &held.phase
-                && let Some(damage) = self.damage(held, cause)
-            {
-                return Job::Discard(damage);
+            if held.is_active() {
+                wake(held.changed_at + self.idle_after);
+            } else if self.queue.has_tree(root) {
+                self.queue.hurry(self.queue.last());
+            } else if held.cached_until > now {
+                wake(held.cached_until);
+            } else {
+                returnable.push((held.session, root));
             }
         }
         if let Some(&(session, _)) = returnable.first() {
@@ -207,75 +184,43 @@ impl State {
                 return Job::Reserve(held.session, held.scope.root, count);
             }
         }
-        if let Some((origin, steps)) = self.queue.take_batch(now) {
-            return Job::Commit(self.commit_of(origin, steps));
+        if let Some(origin) = self.queue.take_batch(now) {
+            return Job::Commit(self.commit_of(origin));
         }
         self.queue.due_at().into_iter().for_each(wake);
         Job::Sleep(wake_at)
     }
 
-    fn commit_of(&mut self, origin: Origin, steps: Vec<Step>) -> Commit {
-        let held = self.delegation(origin.root);
-        let held = held.expect("a delegation outlives its queued changes");
+    fn commit_of(&mut self, origin: Origin) -> Commit {
+        let taken = self.queue.taken().flat_map(|entry| entry.steps.clone());
+        let (keys, steps): (Vec<u64>, Vec<Step>) = taken.unzip();
+        // There is none for the changes of an earlier process.
+        let held = self.delegation(origin.root).map(|held| &*held);
         let created = steps.iter().filter_map(|step| match step {
             Step::Op(step) => step.new_inode,
             Step::Write { .. } => None,
         });
         // A client that acts for others uses open files as itself, and needs no tokens.
-        let needs_token =
-            |inode: &InodeId| origin.act_as.is_none() && held.tree.node(*inode).is_open;
+        let needs_token = |inode: &InodeId| {
+            origin.act_as.is_none() && held.is_none_or(|held| held.tree.node(*inode).is_open)
+        };
         Commit {
-            session: held.session,
             open: created.filter(needs_token).collect(),
             origin,
             steps,
+            keys,
         }
     }
 
-    /// Returns a tree's loss for the given cause, if it has uncommitted changes.
-    pub fn damage(&self, held: &Delegation, cause: &Error) -> Option<Damage> {
-        let first = self.queue.first_of(held.scope.root)?;
-        let code = match cause.code {
-            Code::ClusterFull | Code::DiskFull => Code::ClusterFull,
-            _ => Code::Io,
+    /// Ends [`Job::Commit`]. If changes are lost, their entries keep callers waiting until the damage is reported and
+    /// [`Queue::remove_taken`](super::queue::Queue::remove_taken) is called.
+    pub fn handle_committed(&mut self, result: Result<()>, now: Instant) -> Option<Damage> {
+        let Err(error) = result else {
+            self.queue.remove_taken();
+            return None;
         };
-        let text = format!(
-            "the latest changes in {} were not committed, and must be repeated: {cause}",
-            held.scope.describe()
-        );
-        let fails = |node: &Node| node.last >= first || node.is_open && node.is_local;
-        Some(Damage {
-            scope: held.scope.clone(),
-            error: Error::new(code, text),
-            paths: held.tree.paths_changed_from(first),
-            inodes: held.tree.inodes(fails),
-        })
-    }
-
-    /// Ends [`Job::Commit`].
-    pub fn handle_committed(&mut self, root: InodeId, result: Result<()>) {
-        match (result, self.delegation(root)) {
-            (Err(error), Some(held)) => held.phase = Phase::Failed(error),
-            _ => self.queue.handle_committed(),
-        }
-    }
-
-    /// Ends [`Job::Discard`].
-    pub fn handle_discarded(&mut self, scope: Scope, error: Error) {
-        self.queue.discard(scope.root);
-        if let Some(held) = self.delegation(scope.root) {
-            held.phase = Phase::Returning;
-        }
-        if self.losses.len() >= LOSSES_MAX {
-            self.losses.pop_front();
-        }
-        self.loss_count += 1;
-        self.losses.push_back(Loss {
-            number: self.loss_count,
-            scope,
-            error,
-            reported_by: Vec::new(),
-        });
+        let is_kept = self.queue.handle_refused(&error, now);
+        (!is_kept).then(|| self.lose_taken(&error))
     }
 
     /// Ends [`Job::Reserve`]. Without more ids, the delegation is returned.

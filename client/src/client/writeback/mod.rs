@@ -5,33 +5,44 @@
 //! | --- | --- |
 //! | `tree` | The predicted names and inodes of one tree |
 //! | `queue` | The uncommitted changes, and the choice of a batch |
+//! | `losses` | The lost changes, which stop their authors |
+//! | `journal`, `replay` | The copy of the queue that survives a crash, and its commit by the next process |
+//! | `clock` | The times of changes |
 //! | `delegation` | One tree with its inode ids and its phase |
 //! | `candidates`, `adopt` | Which existing directories to adopt, and the requests for them |
 //! | `state`, `jobs` | Every decision, for callers and for the background tasks |
+//! | `ordering` | The calls that wait for the queue, or report its losses |
 //! | `flush`, `recall` | The two background tasks |
 
 mod adopt;
 mod candidates;
+mod clock;
 mod delegation;
 mod flush;
-pub mod handover;
 mod jobs;
+mod journal;
+mod losses;
+mod ordering;
 mod queue;
 mod recall;
+mod replay;
 mod state;
 #[cfg(test)]
 mod tests;
 mod tree;
 
+pub use self::journal::{Journal, JournalEntry};
+pub use self::queue::Author;
+
 use self::delegation::{Delegation, FIRST_INODES};
-use self::queue::{Position, Queue};
-use self::state::{Answer, Now, Reporter, Request, State};
+use self::queue::Queue;
+use self::state::{Answer, Now, Request, State};
 use self::tree::Tree;
 use crate::client::Client;
 use crate::meta::session::Sessions;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::{InodeId, SessionId, ShardId, Uid};
+use quarry_common::ids::{InodeId, SessionId, ShardId};
 use quarry_common::task::{self, BoxFuture};
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::delegation::{DelegationOp, DelegationReply};
@@ -50,12 +61,22 @@ const IDLE_AFTER: Duration = Duration::from_secs(3);
 /// How long a cluster that cannot delegate is not asked again. Its upgrade may be finalized meanwhile.
 const UNSUPPORTED_BACKOFF: Duration = Duration::from_secs(600);
 
+/// Data is queued only while the cluster has this much space. In a fuller one, `close` waits and reports a refusal.
+const SPACE_MIN: u64 = 2 * QUEUE_LEN_MAX;
+
+/// How often a client that queues data asks for the free space, and how long it waits for the answer.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// A cache that answers for delegated directories without waiting for the cluster, as `quarry mount -o writeback` does.
 ///
 /// It obtains delegations for new directories, and for those in which it changes many names. **Changes in them are not durable until
 /// [`WritebackCache::flush`]**, and the cluster does not know its latest state. So ask the cache first in every
 /// operation. Where it answers `None` or false, use the [`Client`]: the cluster then has all that the operation needs.
 /// Before an operation for which the cache has no method, call [`WritebackCache::hand_over`].
+///
+/// The changes of each user reach the cluster in order, including those that the cache leaves to the [`Client`]. If the
+/// cluster is full, they stay queued, and the calls that would follow them fail with `ClusterFull`. If they are lost, all
+/// later changes of that user fail with `Io` until [`WritebackCache::check`] has reported the loss.
 ///
 /// The cache holds delegations in one shard at a time. Meanwhile, directories in other shards are not delegated.
 ///
@@ -74,7 +95,7 @@ pub struct WritebackProgress {
     pub queued: u64,
     /// The number of those, from the first on, that are committed or lost.
     pub settled: u64,
-    /// How often a tree has lost changes.
+    /// How often a user has lost changes.
     pub losses: u64,
 }
 
@@ -92,13 +113,6 @@ struct Shared {
     adopting: tokio::sync::Mutex<()>,
 }
 
-fn now() -> Now {
-    Now {
-        instant: Instant::now(),
-        wall: SystemTime::now(),
-    }
-}
-
 fn caller_of(user: User) -> Caller {
     Caller {
         uid: user.uid,
@@ -113,11 +127,21 @@ impl Shared {
         &self.client.context.shared.shards.get(shard).sessions
     }
 
+    fn now(&self) -> Now {
+        let shards = self.client.context.shared.shards.used();
+        let last_change = shards.map(|shard| shard.sessions.last_change()).max();
+        Now {
+            instant: Instant::now(),
+            wall: SystemTime::now(),
+            last_change: last_change.unwrap_or_default(),
+        }
+    }
+
     /// Accesses the state, and then updates the memory budget and wakes the flusher as necessary.
     fn update<T>(&self, access: impl FnOnce(&mut State, Now) -> T) -> T {
         let mut state = self.state.lock().expect("no holder of this lock panics");
         let before = state.queue.held_len();
-        let result = access(&mut state, now());
+        let result = access(&mut state, self.now());
         let after = state.queue.held_len();
         if before != after {
             self.client.context.shared.budget.change(before, after);
@@ -184,15 +208,22 @@ impl Requesting<'_> {
         );
         self.in_doubt = Some(sessions.session(deadline).await?);
         let act_as = client.context.act_as.as_deref();
+        let sent_at = Instant::now();
         let done = sessions
             .send_once_in(None, act_as, Op::Delegation(op), deadline)
             .await;
         let is_unknown = matches!(&done, Err(error) if error.code == Code::UnknownOutcome);
         self.in_doubt = sessions.current().filter(|_| is_unknown || done.is_ok());
-        match done? {
-            (session, OpReply::Delegation(reply)) => Ok((session, reply)),
-            _ => Err(unexpected("a delegation")),
-        }
+        let (session, OpReply::Delegation(reply)) = done? else {
+            return Err(unexpected("a delegation"));
+        };
+        let time = match &reply {
+            DelegationReply::Made { attr, .. } => attr.btime,
+            DelegationReply::Adopted(adoption) => adoption.time,
+            _ => return Err(unexpected("a delegation")),
+        };
+        (self.shared).update(|state, now| state.clock.handle_reply(time, sent_at..now.instant));
+        Ok((session, reply))
     }
 
     fn finish(mut self, granted: Option<Delegation>) {
@@ -317,7 +348,7 @@ impl WritebackCache {
     /// that was created, changed, moved or removed; they are current unless that inode was handed over.
     ///
     /// # Errors
-    /// The error of the operation. A rename also reports a loss in a tree that it may publish, once.
+    /// The error of the operation, `ClusterFull`, or `Io` after a loss.
     pub async fn change(&self, client: &Client, op: Op) -> Result<Option<Attr>> {
         let sets_atime = matches!(&op, Op::SetAttr { set, .. } if set.atime.is_some());
         let changed = self.submit(client, op, false).await?;
@@ -361,7 +392,6 @@ impl WritebackCache {
             act_as: client.context.act_as.clone(),
             opens,
             barrier: state.queue.last(),
-            loss_count: state.loss_count,
         });
         let attempt = |state: &mut State, now| state.change(&request, now);
         self.shared.answer(attempt).await
@@ -371,10 +401,49 @@ impl WritebackCache {
     /// if the file is or has now been handed over. Cancel-safe.
     ///
     /// # Errors
-    /// `Unreachable`.
+    /// `Unreachable`, `ClusterFull`, or `Io` after a loss.
     pub async fn write(&self, inode: InodeId, offset: Option<u64>, data: &[u8]) -> Result<bool> {
-        let attempt = |state: &mut State, now| state.write(inode, offset, data, now);
+        let last_author = self.shared.update(|state, _| {
+            let held = state.find(inode).map(|at| &state.delegations[at]);
+            held.map(|held| Author::of(&held.act_as))
+        });
+        (self.write_by(last_author.unwrap_or_default(), inode, offset, data)).await
+    }
+
+    /// Like [`WritebackCache::write`], for any file. After false, writing the data overtakes no change of `author`.
+    #[doc(hidden)]
+    pub async fn write_by(
+        &self,
+        author: Author,
+        inode: InodeId,
+        offset: Option<u64>,
+        data: &[u8],
+    ) -> Result<bool> {
+        let (barrier, checks_space) = self.shared.update(|state, now| {
+            let is_recent = |at| now.instant < at + SPACE_CHECK_INTERVAL;
+            let is_due = !state.space_checked_at.is_some_and(is_recent);
+            let checks_space = is_due && state.find_local(inode).is_some();
+            (state.queue.last(), checks_space)
+        });
+        if checks_space {
+            Box::pin(self.check_space()).await;
+        }
+        let attempt =
+            |state: &mut State, now| state.write((author, barrier), (inode, offset), data, now);
         Ok(self.shared.answer(attempt).await?.is_some())
+    }
+
+    async fn check_space(&self) {
+        let space = tokio::time::timeout(SPACE_CHECK_INTERVAL, self.shared.client.space()).await;
+        self.shared.update(|state, now| {
+            state.space_checked_at = Some(now.instant);
+            // A total of zero means that no disk has reported yet.
+            if let Ok(Ok(space)) = space
+                && space.total > 0
+            {
+                state.is_nearly_full = space.free < SPACE_MIN;
+            }
+        });
     }
 
     /// Whether a write up to `end` that was not queued must be committed at once, so that it fails if it exceeds a quota.
@@ -386,20 +455,6 @@ impl WritebackCache {
     /// Records that a file was closed, which completes its entry in the queue.
     pub fn release(&self, inode: InodeId) {
         self.shared.update(|state, _| state.release(inode));
-    }
-
-    /// Commits an inode's queued changes and leaves it to the [`Client`] from now on. For a directory, this returns the
-    /// delegation. With `is_for_change`, all earlier changes are committed, so that the next one cannot overtake them.
-    ///
-    /// # Errors
-    /// `Unreachable`.
-    pub async fn hand_over(&self, inode: InodeId, is_for_change: bool) -> Result<()> {
-        let mut barrier = (!is_for_change).then(Position::default);
-        let attempt = |state: &mut State, _| {
-            let barrier = *barrier.get_or_insert(state.queue.last());
-            Ok(state.hand_over::<()>(inode, barrier))
-        };
-        self.shared.answer(attempt).await.map(drop)
     }
 
     async fn inspect<T>(
@@ -445,7 +500,11 @@ impl WritebackCache {
             // An empty change makes its batch fetch a token, which keeps the file readable if its mode changes.
             Some((_, false)) => {
                 let set = SetAttr::default();
-                self.submit(client, Op::SetAttr { inode, set }, false).await
+                match self.submit(client, Op::SetAttr { inode, set }, false).await {
+                    // A reader is not stopped with its user's changes.
+                    Err(error) if matches!(error.code, Code::ClusterFull | Code::Io) => Ok(None),
+                    opened => opened,
+                }
             }
             None => Ok(None),
         }
@@ -526,79 +585,5 @@ impl WritebackCache {
             let at = state.find_local(inode)?;
             Some(state.delegations[at].lend(now.instant))
         })
-    }
-
-    /// Waits until all changes so far are committed or lost. [`WritebackCache::check`] tells which. Cancel-safe.
-    ///
-    /// # Errors
-    /// `Unreachable`.
-    pub async fn flush(&self) -> Result<()> {
-        let last = self.shared.update(|state, _| state.queue.last());
-        let attempt = |state: &mut State, _| Ok(state.after::<()>(last));
-        self.shared.answer(attempt).await.map(drop)
-    }
-
-    /// Reports a loss of changes, once: in the tree that has or had `inode`, or in one directly below it. For `None`,
-    /// reports a loss in any tree.
-    ///
-    /// # Errors
-    /// `ClusterFull` if there was no space, and otherwise `Io`. The text names the tree and the cause.
-    pub fn check(&self, inode: Option<InodeId>) -> Result<()> {
-        self.check_for(None, inode)
-    }
-
-    /// Like [`WritebackCache::check`], but each user whose changes may be among the lost ones gets the error once.
-    ///
-    /// # Errors
-    /// Same as [`WritebackCache::check`].
-    pub fn check_for(&self, user: Option<Uid>, inode: Option<InodeId>) -> Result<()> {
-        let by = inode.map_or(Reporter::SyncAll, |_| Reporter::Sync);
-        self.shared.update(|state, _| {
-            state.report_loss(by, user, |loss| {
-                inode.is_none_or(|inode| loss.scope.contains(inode) || loss.scope.is_below(inode))
-            })
-        })
-    }
-
-    /// Makes all queued changes due, and returns the progress so far.
-    pub fn hurry(&self) -> WritebackProgress {
-        self.shared.update(|state, _| {
-            state.has_work |= !state.queue.hurry(state.queue.last());
-            WritebackProgress {
-                queued: state.queue.last().0,
-                settled: state.queue.settled().0,
-                losses: state.loss_count,
-            }
-        })
-    }
-
-    /// Commits all changes and returns all delegations. Changes that are still queued after `timeout` are logged as
-    /// lost.
-    ///
-    /// # Errors
-    /// `Io` if any change was lost since the cache was created, even if that was reported before.
-    pub async fn close(&self, timeout: Duration) -> Result<()> {
-        let returned = async {
-            // The client's own deadline may be shorter.
-            while self.return_all().await.is_err() {
-                tokio::task::yield_now().await;
-            }
-        };
-        let _elapsed = tokio::time::timeout(timeout, returned).await;
-        let text = format!("the cluster did not respond within {} s", timeout.as_secs());
-        let cause = Error::new(Code::Unreachable, text);
-        let (earlier, left) = self.shared.update(|state, _| {
-            let held = state.delegations.iter();
-            let left: Vec<_> = held.filter_map(|held| state.damage(held, &cause)).collect();
-            (state.loss_count, left)
-        });
-        for damage in &left {
-            self.shared.report(damage).await;
-        }
-        if earlier == 0 && left.is_empty() {
-            return Ok(());
-        }
-        let text = "some changes were not committed: the log lists their paths";
-        Err(Error::new(Code::Io, text))
     }
 }

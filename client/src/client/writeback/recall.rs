@@ -1,7 +1,7 @@
 //! The task that listens for recalls, and keeps track of the session's lease, while the client holds a delegation.
 
+use super::Shared;
 use super::state::Lease;
-use super::{Shared, now};
 use quarry_common::error::Code;
 use quarry_common::ids::SessionId;
 use quarry_common::wire::meta::delegation::RECALL_POLL_WAIT;
@@ -67,7 +67,7 @@ impl Shared {
     /// Renews the session if the confirmed lease is getting old. Also fetches the user's groups, on which predictions
     /// depend.
     async fn confirm_lease(&self, session: SessionId) {
-        let (lease, from) = (self.update(|state, _| state.lease), now());
+        let (lease, from) = self.update(|state, now| (state.lease, now));
         if lease.is_some_and(|lease| lease.is_within(CONFIRM_AFTER_SIXTHS, session, from)) {
             return;
         }

@@ -4,14 +4,19 @@
 //! has changed. [`super::jobs`] has the side of the background tasks.
 
 use super::candidates::Candidates;
-use super::delegation::{Delegation, Scope};
-use super::queue::{Position, Queue, Step};
+use super::clock::Clock;
+use super::delegation::{Delegation, Phase};
+use super::journal::{Fact, JournalWriter};
+use super::losses::Loss;
+use super::queue::{Author, Entry, Origin, Position, Queue, Step};
 use super::tree::{Change, Tree};
-use quarry_common::error::{Error, Result};
-use quarry_common::ids::{InodeId, SessionId, ShardId, Uid};
+use bytes::Bytes;
+use quarry_common::error::Result;
+use quarry_common::ids::{InodeId, SessionId, ShardId};
+use quarry_common::time::Nanos;
 use quarry_common::wire::meta::delegation::{Allowance, BatchStep};
 use quarry_common::wire::meta::{Attr, Caller, Op};
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -20,6 +25,13 @@ const FILE_LEN_MAX: u64 = 4 << 20;
 
 /// The memory of all trees. Beyond it, a tree that is changed is returned.
 const TREES_LEN_MAX: u64 = 48 << 20;
+
+/// The data in one step, which must fit into an entry of the journal.
+const WRITE_LEN_MAX: usize = 1 << 20;
+
+/// A batch has one tree. So a new directory whose changes alternate this often with those of another tree is returned,
+/// and its directories can then be adopted into one tree.
+const SWITCHES_MAX: u32 = 32;
 
 const SET_ID: u16 = 0o6000;
 
@@ -30,6 +42,8 @@ pub struct Now {
     pub instant: Instant,
     /// The wall clock.
     pub wall: SystemTime,
+    /// The latest time that a metaserver has given to a change of this client.
+    pub last_change: Nanos,
 }
 
 /// A session's lease, as the metaserver last confirmed it.
@@ -87,8 +101,6 @@ pub struct Request {
     pub opens: bool,
     /// The end of the queue when the call began.
     pub barrier: Position,
-    /// [`State::loss_count`] when the call began.
-    pub loss_count: u64,
 }
 
 /// The names from which an operation may take a directory.
@@ -116,32 +128,6 @@ fn usage_of(op: &Op) -> Allowance {
     Allowance { bytes, files }
 }
 
-/// A tree whose queued changes were discarded.
-#[derive(Debug)]
-pub struct Loss {
-    /// [`State::loss_count`] after this loss.
-    pub number: u64,
-    /// The tree.
-    pub scope: Scope,
-    /// The error for callers.
-    pub error: Error,
-    /// The kinds of calls that have returned the error.
-    pub reported_by: Vec<Reporter>,
-}
-
-/// The kinds of calls that report a loss. Each reports it once, and also once to each user who changed the tree.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
-)]
-pub enum Reporter {
-    /// fsync(2).
-    Sync,
-    /// A sync of all trees, which must fail even if a program has ignored the error of its own fsync(2).
-    SyncAll,
-    /// A rename, which may publish the incomplete tree.
-    Rename,
-}
-
 /// The delegations of a client and their queue.
 #[derive(Debug)]
 pub struct State {
@@ -155,6 +141,14 @@ pub struct State {
     near_quota: HashSet<InodeId>,
     /// The uncommitted changes.
     pub queue: Queue,
+    /// The copy of the queue and the losses for the next process.
+    pub journal: JournalWriter,
+    /// The metaserver's time.
+    pub clock: Clock,
+    /// The cluster is so full that data is not queued, because its commit might be refused.
+    pub is_nearly_full: bool,
+    /// When the client last asked for the free space.
+    pub space_checked_at: Option<Instant>,
     /// The shard of all delegations.
     pub shard: ShardId,
     /// The delegations, the oldest first.
@@ -171,8 +165,8 @@ pub struct State {
     pub in_doubt: Option<SessionId>,
     /// Delegations of that kind that were recalled, and must be returned.
     pub strays: Vec<(SessionId, InodeId)>,
-    /// The latest losses.
-    pub losses: VecDeque<Loss>,
+    /// The losses that nobody has acknowledged, by their keys in the journal.
+    pub losses: BTreeMap<u64, Loss>,
     /// The number of losses so far.
     pub loss_count: u64,
     /// The flusher has work that it does not know of.
@@ -188,6 +182,10 @@ impl State {
             candidates: Candidates::default(),
             near_quota: HashSet::new(),
             queue,
+            journal: JournalWriter::default(),
+            clock: Clock::default(),
+            is_nearly_full: false,
+            space_checked_at: None,
             shard: ShardId::FIRST,
             delegations: Vec::new(),
             idle_after,
@@ -196,7 +194,7 @@ impl State {
             backoff_until: None,
             in_doubt: None,
             strays: Vec::new(),
-            losses: VecDeque::new(),
+            losses: BTreeMap::new(),
             loss_count: 0,
             has_work: false,
         }
@@ -225,13 +223,58 @@ impl State {
         self.find(inode).filter(is_local)
     }
 
-    /// Sends the caller to the cluster once the queue is settled up to `position`.
-    pub fn after<T>(&mut self, position: Position) -> Answer<T> {
-        if self.queue.hurry(position) { Answer::Remote } else { Answer::Wait }
+    /// Sends the caller to the cluster once the entries that satisfy `is_needed` are committed or lost.
+    ///
+    /// # Errors
+    /// `ClusterFull` if one of them waits for space.
+    pub fn after<T>(&mut self, is_needed: impl Fn(&Entry) -> bool) -> Result<Answer<T>> {
+        let last = self.queue.entries().rfind(|entry| is_needed(entry));
+        let Some(last) = last.map(|entry| entry.position) else {
+            return Ok(Answer::Remote);
+        };
+        self.check_space(is_needed)?;
+        self.queue.hurry(last);
+        Ok(Answer::Wait)
+    }
+
+    fn check_space(&self, is_needed: impl Fn(&Entry) -> bool) -> Result<()> {
+        self.queue.refusal(is_needed).cloned().map_or(Ok(()), Err)
+    }
+
+    /// Sends a change or a sync to the cluster once it overtakes nothing: neither its author's entries up to `barrier`,
+    /// nor those of `inode`. Every change that is not queued passes here.
+    ///
+    /// # Errors
+    /// `ClusterFull`, or the loss that has stopped the author.
+    pub fn in_order<T>(
+        &mut self,
+        (author, barrier): (Author, Position),
+        inode: Option<InodeId>,
+    ) -> Result<Answer<T>> {
+        self.check_losses(|loss| loss.author == author)?;
+        let last = inode.and_then(|inode| {
+            let held = &self.delegations[self.find(inode)?];
+            Some(held.tree.node(inode).last)
+        });
+        self.after(|entry| {
+            entry.origin.author == author && entry.position <= barrier
+                || Some(entry.position) == last
+        })
+    }
+
+    /// Sends a read to the cluster once an inode's changes are committed. While those wait for space, a file that is
+    /// complete in the cluster is read as it is there.
+    fn after_changes<T>(&mut self, at: usize, inode: InodeId) -> Result<Answer<T>> {
+        let node = self.delegations[at].tree.node(inode);
+        let (last, last_write) = (node.last, node.last_write);
+        self.after(|entry| entry.position == last)
+            .or_else(|_| self.after(|entry| entry.position == last_write))
     }
 
     /// Makes the caller wait until a delegation is returned.
-    fn give_back<T>(&mut self, at: usize) -> Answer<T> {
+    fn give_back<T>(&mut self, at: usize) -> Result<Answer<T>> {
+        let root = self.delegations[at].scope.root;
+        self.check_space(|entry| entry.origin.root == root)?;
         let held = &mut self.delegations[at];
         if let Some(dir) = held
             .last_adopted
@@ -240,29 +283,19 @@ impl State {
             self.candidates.handle_returned_early(dir, held.changed_at);
         }
         held.begin_return();
-        Answer::Wait
+        Ok(Answer::Wait)
     }
 
-    /// The index of the delegation that may answer for an inode now.
-    fn enter(&mut self, inode: InodeId, now: Now) -> Answer<usize> {
-        let Some(at) = self.find(inode) else {
-            return Answer::Remote;
-        };
-        let held = &self.delegations[at];
-        let node = held.tree.node(inode);
+    fn is_leased(&self, at: usize, now: Now) -> bool {
+        let session = self.delegations[at].session;
         // The last sixth allows for clocks that run at different rates.
-        let is_leased = (self.lease).is_some_and(|lease| lease.is_within(5, held.session, now));
-        match (node.is_local, node.last) {
-            (false, last) => self.after(last),
-            _ if held.is_active() && is_leased => Answer::Local(at),
-            _ => Answer::Wait,
-        }
+        (self.lease).is_some_and(|lease| lease.is_within(5, session, now))
     }
 
     /// Reads the tree that has an inode.
     ///
     /// # Errors
-    /// That of `read`, which gets the user that `act_as` stands for.
+    /// That of `read`, which gets the user that `act_as` stands for. `ClusterFull`.
     pub fn inspect<T>(
         &mut self,
         inode: InodeId,
@@ -270,39 +303,67 @@ impl State {
         read: impl FnOnce(&Tree, &Caller) -> Result<T>,
         now: Now,
     ) -> Result<Answer<T>> {
-        let at = local!(self.enter(inode, now));
-        read(&self.delegations[at].tree, act_as.unwrap_or(&self.user)).map(Answer::Local)
+        let Some(at) = self.find(inode) else {
+            return Ok(Answer::Remote);
+        };
+        let held = &self.delegations[at];
+        if !held.tree.node(inode).is_local {
+            return self.after_changes(at, inode);
+        }
+        let is_current = match held.phase {
+            Phase::Active => true,
+            Phase::Returning => self.queue.has_tree(held.scope.root),
+            Phase::Damaged => false,
+        };
+        if !is_current || !self.is_leased(at, now) {
+            return Ok(Answer::Wait);
+        }
+        read(&held.tree, act_as.unwrap_or(&self.user)).map(Answer::Local)
     }
 
-    /// Leaves an inode to the ordinary paths, once its own changes and those up to `barrier` are settled. For a
-    /// directory, that ends the delegation.
-    pub fn hand_over<T>(&mut self, inode: InodeId, barrier: Position) -> Answer<T> {
-        let Some(at) = self.find(inode) else {
-            return Answer::Remote;
+    /// Leaves an inode to the ordinary paths, for a read or for a `change` as in [`State::in_order`]. For a directory,
+    /// that ends the delegation.
+    ///
+    /// # Errors
+    /// Same as [`State::in_order`].
+    pub fn hand_over<T>(
+        &mut self,
+        inode: InodeId,
+        change: Option<(Author, Position)>,
+    ) -> Result<Answer<T>> {
+        let at = self.find(inode);
+        let answer = match (change, at) {
+            (Some(change), _) => self.in_order(change, Some(inode))?,
+            (None, Some(at)) => self.after_changes(at, inode)?,
+            (None, None) => Answer::Remote,
         };
-        let node = self.delegations[at].tree.node_mut(inode);
-        if node.is_directory() {
-            return self.give_back(at);
+        if let Some(at) = at {
+            let node = self.delegations[at].tree.node_mut(inode);
+            if node.is_directory() {
+                return self.give_back(at);
+            }
+            node.is_local = false;
         }
-        node.is_local = false;
-        let last = node.last;
-        self.after(last.max(barrier))
+        Ok(answer)
     }
 
     /// Makes a change, and answers with the attributes of the inode that it is about.
     ///
     /// # Errors
-    /// The error that the metaserver would return, or that of a loss that a rename would hide.
+    /// The error that the metaserver would return, and those of [`State::in_order`].
     pub fn change(&mut self, request: &Request, now: Now) -> Result<Answer<Attr>> {
+        let author = Author::of(&request.act_as);
+        let change = (author, request.barrier);
+        self.check_losses(|loss| loss.author == author)?;
         let (inode, other) = match &request.op {
             Op::SetAttr { inode, set } if set.size.is_some() => {
-                return Ok(self.hand_over(*inode, request.barrier));
+                return self.hand_over(*inode, Some(change));
             }
             Op::SetAttr { inode, .. }
             | Op::SetXattr { inode, .. }
             | Op::RemoveXattr { inode, .. } => match self.find_local(*inode) {
                 Some(_) => (*inode, *inode),
-                None => return Ok(self.hand_over(*inode, request.barrier)),
+                None => return self.hand_over(*inode, Some(change)),
             },
             Op::Create { parent, .. }
             | Op::Mkdir { parent, .. }
@@ -313,133 +374,129 @@ impl State {
             Op::Link { inode, parent, .. } => (*parent, *inode),
             Op::Rename { from, to, .. } => (*from, *to),
             // Anything else may concern any tree.
-            _ => return Ok(self.return_all()),
+            _ => return self.return_all(),
         };
-        if self.return_moved(request)? {
-            return Ok(Answer::Wait);
+        let (one, two) = (self.find(inode), self.find(other));
+        let mut crossed = self.moved_tops(request);
+        if one != two {
+            crossed.extend(one.into_iter().chain(two));
         }
-        // Programs publish their work with a rename, and then remove its source. Neither must overtake that work.
-        let is_ordered = matches!(request.op, Op::Rename { .. } | Op::Unlink { .. });
-        match (self.find(inode), self.find(other)) {
-            (None, None) if is_ordered => return Ok(self.after(request.barrier)),
-            (one, two) if one != two => {
-                for at in one.into_iter().chain(two) {
-                    self.give_back::<()>(at);
-                }
-                return Ok(Answer::Wait);
+        for at in &crossed {
+            self.give_back::<()>(*at)?;
+        }
+        match one {
+            _ if !crossed.is_empty() => Ok(Answer::Wait),
+            Some(at) if self.delegations[at].tree.node(inode).is_local => {
+                self.predict(at, request, now)
             }
-            _ => {}
+            _ => self.in_order(change, Some(inode)),
         }
-        let at = local!(self.enter(inode, now));
-        let scope = &self.delegations[at].scope;
-        if is_ordered
-            && scope.adopts()
-            && self.delegations.len() > 1
-            && self.queue.has_other_than(scope.root, request.barrier)
-        {
-            self.queue.hurry(request.barrier);
-            return Ok(Answer::Wait);
-        }
-        self.predict(at, request, now.instant)
     }
 
-    /// Returns the delegations whose tops an operation moves, replaces or removes from outside, and says whether there
-    /// are any.
-    ///
-    /// # Errors
-    /// A rename may publish a tree that has lost changes.
-    fn return_moved(&mut self, request: &Request) -> Result<bool> {
+    /// The delegations whose tops an operation moves, replaces or removes from outside.
+    fn moved_tops(&self, request: &Request) -> Vec<usize> {
         let Some(places) = places(&request.op) else {
-            return Ok(false);
+            return Vec::new();
         };
         let named = [0, 1].map(|at| match (places[at], self.find(places[at].0)) {
             ((parent, name), Some(_)) => self.entry(parent, name),
             (_, None) => request.cached[at],
         });
-        let ((from, from_name), is_rename) = (places[0], matches!(request.op, Op::Rename { .. }));
-        if is_rename {
-            let user = request.act_as.as_ref().map(|caller| caller.uid);
-            self.report_loss(Reporter::Rename, user, |loss| {
-                loss.number > request.loss_count
-                    || loss.scope.is_at(from, from_name)
-                    || loss.scope.contains(from)
-                    || named[0].is_some_and(|moved| loss.scope.contains(moved))
-            })?;
-        }
-        let mut is_any = false;
-        for at in 0..self.delegations.len() {
-            let Delegation { scope, tree, .. } = &self.delegations[at];
+        let (from, is_rename) = (places[0].0, matches!(request.op, Op::Rename { .. }));
+        let is_moved = |at: &usize| {
+            let Delegation { scope, tree, .. } = &self.delegations[*at];
             let is_top = |inode: &InodeId| tree.get(*inode).is_some_and(|node| node.is_top);
-            if places
+            places
                 .iter()
                 .any(|(parent, name)| scope.is_at(*parent, name))
                 || named.iter().flatten().any(is_top) && (is_rename || tree.get(from).is_none())
-            {
-                self.give_back::<()>(at);
-                is_any = true;
-            }
-        }
-        Ok(is_any)
+        };
+        (0..self.delegations.len()).filter(is_moved).collect()
     }
 
-    fn predict(&mut self, at: usize, request: &Request, now: Instant) -> Result<Answer<Attr>> {
+    /// Answers locally if a step from `origin` may be queued in a tree now.
+    fn admit(&mut self, at: usize, origin: &Origin, now: Now) -> Result<Answer<()>> {
+        self.check_space(|entry| entry.origin.is_related(origin))?;
+        let held = &self.delegations[at];
+        if !held.is_active() || !self.is_leased(at, now) {
+            return Ok(Answer::Wait);
+        }
+        if held.switches > SWITCHES_MAX && !held.scope.adopts() {
+            return self.give_back(at);
+        }
+        match self.queue.admit() {
+            true => Ok(Answer::Local(())),
+            // The entries of other users may fill the queue for long.
+            false if self.queue.is_stalled() => self.give_back(at),
+            false => Ok(Answer::Wait),
+        }
+    }
+
+    /// Queues a step that is about `inode`, and returns its position.
+    fn push(
+        &mut self,
+        at: usize,
+        origin: Origin,
+        inode: InodeId,
+        step: Step,
+        now: Now,
+    ) -> Position {
+        let held = &mut self.delegations[at];
+        let previous = (self.queue.entries()).rfind(|it| it.origin.author == origin.author);
+        held.switches += u32::from(previous.is_some_and(|it| it.origin.root != origin.root));
+        held.handle_changed(&origin, now.instant);
+        let node = held.tree.node_mut(inode);
+        let writes = !matches!(&step, Step::Op(step) if step.new_inode.is_none());
+        // An entry cannot be split, and each step examines all links of its file.
+        let open_file = (node.is_open && node.inode.attr.links == 1).then_some(inode);
+        let key = (self.journal).add(|| Fact::Step(origin.clone(), step.clone()));
+        node.last = (self.queue).push(origin, (key, step), open_file, now.instant);
+        if writes {
+            node.last_write = node.last;
+        }
+        node.last
+    }
+
+    fn predict(&mut self, at: usize, request: &Request, now: Now) -> Result<Answer<Attr>> {
         let memory = self.delegations.iter().map(|held| held.tree.memory());
         let held = &self.delegations[at];
         let fits = memory.sum::<u64>() <= TREES_LEN_MAX && self.serves(held, &request.act_as);
-        let Some(allowance) = held.allowance.less(usage_of(&request.op)).filter(|_| fits) else {
-            return Ok(self.give_back(at));
+        let usage = usage_of(&request.op);
+        let Some(allowance) = held.allowance.less(usage).filter(|_| fits) else {
+            return self.give_back(at);
         };
+        let creates = usage.files > 0;
+        let origin = held.origin(&request.act_as, creates);
+        local!(self.admit(at, &origin, now)?);
         let held = &mut self.delegations[at];
-        let Some(new_inode) = held.next_id().filter(|_| self.queue.admit()) else {
+        let Some(new_inode) = held.next_id() else {
             return Ok(Answer::Wait);
         };
-        let (caller, time) = (
-            request.act_as.as_deref().unwrap_or(&self.user),
-            held.time(now),
-        );
+        let time = self.clock.time(now);
         let change = Change {
-            caller,
+            caller: request.act_as.as_deref().unwrap_or(&self.user),
             time,
             new_inode,
         };
         let Some(effect) = held.tree.apply(&request.op, change)? else {
-            return Ok(self.give_back(at));
+            return self.give_back(at);
         };
         held.allowance = allowance;
-        let creates = effect.subject == new_inode;
         if creates {
             held.take_id();
             self.has_work |= held.wanted_ids().is_some();
         }
-        if let Some(caller) = &request.act_as {
-            held.scope.audience.add(caller.uid);
-        }
-        let origin = held.origin(&request.act_as, creates);
-        held.handle_changed(&origin, now);
+        let node = held.tree.node_mut(effect.subject);
+        node.is_open |= request.opens;
+        let attr = node.inode.attr.clone();
         let step = Step::Op(BatchStep {
             time,
             new_inode: creates.then_some(new_inode),
             op: request.op.clone(),
         });
-        let node = held.tree.node_mut(effect.subject);
-        node.is_open |= request.opens;
-        if !effect.others.is_empty() {
-            // A change of names must not overtake the entries before it, so it joins none.
-            self.queue.close(node.last);
-        }
-        let joins = if node.is_open {
-            (node.last, node.is_local)
-        } else {
-            (Position::default(), false)
-        };
-        let position = self.queue.push(origin, step, joins, now);
-        node.last = position;
-        let attr = node.inode.attr.clone();
+        let position = self.push(at, origin, effect.subject, step, now);
         for other in effect.others {
-            let last = std::mem::replace(&mut held.tree.node_mut(other).last, position);
-            if !held.tree.node(other).is_directory() {
-                self.queue.close(last);
-            }
+            self.delegations[at].tree.node_mut(other).last = position;
         }
         Ok(Answer::Local(attr))
     }
@@ -447,51 +504,58 @@ impl State {
     /// Adds data at `offset`, or at the end for `None`. Only a new file that grows without holes stays local.
     ///
     /// # Errors
-    /// Never fails.
+    /// Same as [`State::in_order`], to which `change` is passed.
     pub fn write(
         &mut self,
-        inode: InodeId,
-        offset: Option<u64>,
+        change: (Author, Position),
+        (inode, offset): (InodeId, Option<u64>),
         data: &[u8],
         now: Now,
     ) -> Result<Answer<()>> {
-        if let Some(at) = self.find(inode) {
-            // A tree is not idle while a large file is written into it.
-            self.delegations[at].changed_at = now.instant;
-        }
-        let at = local!(self.enter(inode, now));
+        let (author, _) = change;
+        self.check_losses(|loss| loss.author == author)?;
+        let Some(at) = self.find(inode) else {
+            return self.in_order(change, None);
+        };
         let held = &mut self.delegations[at];
+        // A tree is not idle while a large file is written into it.
+        held.changed_at = now.instant;
         let node = held.tree.node(inode);
         let (size, mode) = (node.inode.attr.size, node.inode.attr.mode);
-        let end = size + data.len() as u64;
+        let len = data.len() as u64;
         // Whether set-id bits survive a write depends on a writer that the queue does not know.
         let is_plain = offset.is_none_or(|offset| offset == size) && mode & SET_ID == 0;
-        if !node.is_open || !is_plain || end > FILE_LEN_MAX || data.is_empty() {
-            return Ok(self.hand_over(inode, self.queue.last()));
+        let fits = len > 0 && size + len <= FILE_LEN_MAX && !self.is_nearly_full;
+        if !(node.is_local && node.is_open && is_plain && fits) {
+            return self.hand_over(inode, Some(change));
         }
-        let (bytes, files) = (data.len() as u64, 0);
+        let origin = held.last_origin(author);
+        local!(self.admit(at, &origin, now)?);
+        let held = &mut self.delegations[at];
+        let (bytes, files) = (len, 0);
         let Some(allowance) = held.allowance.less(Allowance { bytes, files }) else {
             // The rest of the allowance goes back to the quota, and the metaserver decides.
             self.near_quota.insert(inode);
             held.begin_return();
             return Ok(Answer::Wait);
         };
-        if !self.queue.admit() {
-            return Ok(Answer::Wait);
-        }
         held.allowance = allowance;
-        let (origin, time) = (held.last_origin(), held.time(now.instant));
-        held.handle_changed(&origin, now.instant);
+        let time = self.clock.time(now);
         let node = held.tree.node_mut(inode);
-        node.inode.written(&self.user, end, time);
-        node.inode.attr.stored = end;
-        let step = Step::Write {
-            time,
-            inode,
-            offset: size,
-            data: data.to_vec(),
-        };
-        node.last = (self.queue).push(origin, step, (node.last, true), now.instant);
+        node.inode.written(&self.user, size + len, time);
+        node.inode.attr.stored = size + len;
+        for (offset, piece) in (size..)
+            .step_by(WRITE_LEN_MAX)
+            .zip(data.chunks(WRITE_LEN_MAX))
+        {
+            let step = Step::Write {
+                time,
+                inode,
+                offset,
+                data: Bytes::copy_from_slice(piece),
+            };
+            self.push(at, origin.clone(), inode, step, now);
+        }
         Ok(Answer::Local(()))
     }
 
@@ -504,36 +568,18 @@ impl State {
     pub fn release(&mut self, inode: InodeId) {
         self.near_quota.remove(&inode);
         if let Some(at) = self.find(inode) {
-            let node = self.delegations[at].tree.node_mut(inode);
-            node.is_open = false;
-            self.queue.close(node.last);
+            self.delegations[at].tree.node_mut(inode).is_open = false;
+            self.queue.close(inode);
         }
     }
 
-    /// Makes the caller wait until all delegations are returned.
-    pub fn return_all<T>(&mut self) -> Answer<T> {
-        (self.delegations.iter_mut()).for_each(Delegation::begin_return);
-        if self.delegations.is_empty() { Answer::Remote } else { Answer::Wait }
-    }
-
-    /// Reports the losses that satisfy `is_concerned` to a call of `user`. See [`Reporter`].
+    /// Makes the caller wait until the queue is empty and all delegations are returned.
     ///
     /// # Errors
-    /// That of the latest one.
-    pub fn report_loss(
-        &mut self,
-        by: Reporter,
-        user: Option<Uid>,
-        is_concerned: impl Fn(&Loss) -> bool,
-    ) -> Result<()> {
-        let mut result = Ok(());
-        for loss in self.losses.iter_mut().filter(|loss| is_concerned(loss)) {
-            let is_first = !loss.reported_by.contains(&by);
-            loss.reported_by.extend(is_first.then_some(by));
-            if user.is_some_and(|user| loss.scope.audience.take(user, by)) || is_first {
-                result = Err(loss.error.clone());
-            }
-        }
-        result
+    /// `ClusterFull` if an entry waits for space.
+    pub fn return_all<T>(&mut self) -> Result<Answer<T>> {
+        let answer = self.after(|_| true)?;
+        (self.delegations.iter_mut()).for_each(Delegation::begin_return);
+        Ok(if self.delegations.is_empty() { answer } else { Answer::Wait })
     }
 }

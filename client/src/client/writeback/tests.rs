@@ -1,16 +1,18 @@
 //! The decisions of the write-back cache, with a clock that the tests move and no cluster.
 
 use super::delegation::Delegation;
+use super::flush::coalesce;
 use super::jobs::{Commit, Job};
-use super::queue::{Position, Queue, Step};
-use super::state::{Answer, Lease, Now, Reporter, Request, State};
+use super::queue::{Author, Queue, Step};
+use super::state::{Answer, Lease, Now, Request, State};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Gid, InodeId, SessionId, ShardId, Uid};
 use quarry_common::wire::meta::delegation::{
     Adoption, Allowance, BATCH_STEPS_MAX, Grant, InodeRange,
 };
 use quarry_common::wire::meta::{Attr, Caller, DirEntry, FileKind, Op, RenameMode, SetAttr};
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
 
 const SESSION: SessionId = SessionId(7);
 const OUTSIDE: InodeId = InodeId::ROOT;
@@ -25,6 +27,7 @@ const QUEUE_LEN: u64 = 32 << 20;
 struct Holder {
     state: State,
     now: Now,
+    act_as: Option<Arc<Caller>>,
 }
 
 fn create(parent: InodeId, name: &str) -> Op {
@@ -52,7 +55,7 @@ fn kinds(commit: &Commit) -> Vec<String> {
         Step::Write { data, .. } => format!("Write {}", data.escape_ascii()),
         Step::Op(step) => format!("{:?}", step.op).split(' ').take(1).collect(),
     };
-    commit.steps.iter().map(kind).collect()
+    coalesce(commit.steps.clone()).iter().map(kind).collect()
 }
 
 impl Holder {
@@ -64,14 +67,22 @@ impl Holder {
             superuser: false,
             opened: Vec::new(),
         };
-        let now = super::now();
+        let now = Now {
+            instant: Instant::now(),
+            wall: SystemTime::now(),
+            last_change: Default::default(),
+        };
         let mut state = State::new(user, Queue::new(DELAY, QUEUE_LEN), IDLE);
         state.lease = Some(Lease {
             session: SESSION,
             from: now,
             len: LEASE,
         });
-        let mut holder = Holder { state, now };
+        let mut holder = Holder {
+            state,
+            now,
+            act_as: None,
+        };
         holder.delegate(TREE, "tree");
         holder
     }
@@ -80,7 +91,7 @@ impl Holder {
         let attr = Attr {
             inode: root,
             kind: FileKind::Directory,
-            mode: 0o755,
+            mode: 0o777,
             uid: Uid(5),
             links: 2,
             parent: OUTSIDE,
@@ -120,7 +131,7 @@ impl Holder {
         };
         let start = (InodeRange { first, count }, allowance);
         assert!(self.state.begin_request(ShardId::FIRST, now));
-        let held = Delegation::empty(SESSION, root, start, (adoption.time, now));
+        let held = Delegation::empty(SESSION, root, start, now);
         self.state.handle_requested(Some(held));
         let entries = [
             ("file", OLD_FILE, FileKind::File),
@@ -145,9 +156,8 @@ impl Holder {
             opens: matches!(op, Op::Create { .. }),
             op,
             cached: [None; 2],
-            act_as: None,
+            act_as: self.act_as.clone(),
             barrier: self.state.queue.last(),
-            loss_count: self.state.loss_count,
         };
         self.state.change(&request, self.now)
     }
@@ -167,7 +177,10 @@ impl Holder {
     }
 
     fn write(&mut self, inode: InodeId, offset: u64, data: &[u8]) -> Answer<()> {
-        let written = self.state.write(inode, Some(offset), data, self.now);
+        let change = (Author::of(&self.act_as), self.state.queue.last());
+        let written = self
+            .state
+            .write(change, (inode, Some(offset)), data, self.now);
         written.unwrap()
     }
 
@@ -184,8 +197,24 @@ impl Holder {
 
     fn commit(&mut self) -> Commit {
         let commit = self.batch();
-        self.state.handle_committed(commit.origin.root, Ok(()));
+        self.state.handle_committed(Ok(()), self.now.instant);
         commit
+    }
+
+    /// Refuses the next batch, and returns the authors who lose changes.
+    fn refuse(&mut self, code: Code) -> Vec<Author> {
+        self.batch();
+        let refusal = Err(Error::new(code, "refused"));
+        let Some(damage) = self.state.handle_committed(refusal, self.now.instant) else {
+            return Vec::new();
+        };
+        self.state.queue.remove_taken();
+        damage.losses.iter().map(|loss| loss.author).collect()
+    }
+
+    fn act_as(&mut self, uid: u32) -> Author {
+        self.act_as = Some(Arc::new(Caller::ordinary((Uid(uid), Gid(uid)))));
+        Author(Some(Uid(uid)))
     }
 
     fn give_back(&mut self) {
@@ -199,35 +228,33 @@ impl Holder {
 #[test]
 fn a_new_file_is_committed_with_its_data_and_attributes() {
     let mut holder = Holder::new();
-    let first = holder.local(create(TREE, "first"));
-    let second = holder.local(create(TREE, "second"));
-    assert_eq!(holder.write(first, 0, b"ab"), Answer::Local(()));
-    assert_eq!(holder.write(second, 0, b"x"), Answer::Local(()));
-    assert_eq!(holder.write(first, 2, b"cd"), Answer::Local(()));
+    let file = holder.local(create(TREE, "file"));
+    assert_eq!(holder.write(file, 0, b"ab"), Answer::Local(()));
+    assert_eq!(holder.write(file, 2, b"cd"), Answer::Local(()));
     let set = SetAttr {
         mode: Some(0o400),
         ..SetAttr::default()
     };
-    holder.local(Op::SetAttr { inode: first, set });
+    holder.local(Op::SetAttr { inode: file, set });
     holder.pass(DELAY);
-    assert!(matches!(holder.job(), Job::Sleep(Some(_))), "both are open");
-    holder.state.release(first);
+    assert!(matches!(holder.job(), Job::Sleep(Some(_))), "it is open");
+    holder.state.release(file);
+    let open = holder.local(create(TREE, "open"));
     assert_eq!(kinds(&holder.commit()), ["Create", "Write abcd", "SetAttr"]);
     holder.pass(Duration::from_secs(1));
-    let late = holder.commit();
-    assert_eq!(kinds(&late), ["Create", "Write x"]);
-    assert_eq!(late.open, [second]);
+    assert_eq!(holder.commit().open, [open]);
     assert_eq!(holder.state.queue.held_len(), 0);
 }
 
 #[test]
-fn a_rename_of_an_open_file_overtakes_nothing() {
+fn a_write_overtakes_nothing_and_shares_a_chunk_with_its_batch() {
     let mut holder = Holder::new();
-    holder.local(create(TREE, "new"));
-    holder.file(TREE, "old");
-    holder.local(rename((TREE, "new"), (TREE, "old")));
+    let file = holder.local(create(TREE, "file"));
+    assert_eq!(holder.write(file, 0, b"ab"), Answer::Local(()));
+    holder.file(TREE, "other");
+    assert_eq!(holder.write(file, 2, b"cd"), Answer::Local(()));
     holder.pass(Duration::from_secs(1));
-    assert_eq!(kinds(&holder.commit()), ["Create", "Create", "Rename"]);
+    assert_eq!(kinds(&holder.commit()), ["Create", "Create", "Write abcd"]);
 }
 
 #[test]
@@ -248,18 +275,42 @@ fn callers_wait_for_a_full_queue() {
 }
 
 #[test]
-fn trees_that_are_filled_at_the_same_time_get_long_batches() {
+fn users_get_long_batches_and_each_keeps_an_order() {
+    for (second_user, lens) in [(2, &[3, 3][..]), (1, &[1; 6])] {
+        let (mut holder, other) = (Holder::new(), InodeId(200_000));
+        holder.delegate(other, "other");
+        for name in ["a", "b", "c"] {
+            holder.act_as(1);
+            holder.file(TREE, name);
+            holder.act_as(second_user);
+            holder.file(other, name);
+        }
+        holder.pass(DELAY);
+        for len in lens {
+            assert_eq!(holder.commit().steps.len(), *len);
+        }
+    }
+}
+
+#[test]
+fn new_directories_that_take_turns_are_returned() {
     let (mut holder, other) = (Holder::new(), InodeId(200_000));
     holder.delegate(other, "other");
-    for name in ["a", "b", "c"] {
-        holder.file(TREE, name);
-        holder.file(other, name);
-    }
-    holder.pass(DELAY);
-    assert_eq!(holder.commit().steps.len(), 3);
-    assert_eq!(holder.state.queue.settled(), Position(1));
-    assert_eq!(holder.commit().steps.len(), 3);
-    assert_eq!(holder.state.queue.settled(), Position(6));
+    let waits = (0..100).any(|number| {
+        let op = create([TREE, other][number % 2], &number.to_string());
+        holder.change(op).unwrap() == Answer::Wait
+    });
+    assert!(waits);
+}
+
+#[test]
+fn data_is_not_queued_in_a_cluster_that_is_nearly_full() {
+    let mut holder = Holder::new();
+    holder.state.is_nearly_full = true;
+    let file = holder.local(create(TREE, "file"));
+    assert_eq!(holder.write(file, 0, b"x"), Answer::Wait);
+    assert_eq!(kinds(&holder.commit()), ["Create"]);
+    assert_eq!(holder.write(file, 0, b"x"), Answer::Remote);
 }
 
 #[test]
@@ -269,7 +320,7 @@ fn a_file_with_a_hole_is_handed_over_and_the_tree_stays() {
     assert_eq!(holder.write(inode, 10, b"x"), Answer::Wait);
     holder.batch();
     assert_eq!(holder.write(inode, 10, b"x"), Answer::Wait, "in flight");
-    holder.state.handle_committed(TREE, Ok(()));
+    holder.state.handle_committed(Ok(()), holder.now.instant);
     assert_eq!(holder.write(inode, 0, b"x"), Answer::Remote);
     holder.local(rename((TREE, "sparse"), (TREE, "final")));
     let stat = (holder.state).inspect(inode, None, |_, _| Ok(()), holder.now);
@@ -308,38 +359,60 @@ fn nothing_is_answered_once_the_lease_may_have_ended() {
 }
 
 #[test]
-fn a_refused_batch_discards_the_rest_of_its_tree_and_is_reported() {
+fn a_full_cluster_keeps_the_queue_and_stops_only_what_follows_it() {
     let (mut holder, other) = (Holder::new(), InodeId(200_000));
     holder.delegate(other, "other");
-    holder.file(TREE, "kept");
-    holder.pass(DELAY);
-    holder.commit();
+    holder.act_as(1);
+    holder.file(TREE, "fits");
     let refused = holder.file(TREE, "refused");
     holder.pass(DELAY);
-    holder.batch();
-    holder.file(TREE, "queued");
+    assert_eq!(holder.refuse(Code::ClusterFull), []);
+    assert_eq!(holder.commit().steps.len(), 1);
+    assert_eq!(holder.refuse(Code::ClusterFull), []);
+    for dir in [TREE, other, OUTSIDE] {
+        let error = holder.change(create(dir, "marker")).unwrap_err();
+        assert_eq!(error.code, Code::ClusterFull);
+    }
+    holder.act_as(2);
     holder.file(other, "unrelated");
-    let full = Error::new(Code::ClusterFull, "no space");
-    holder.state.handle_committed(TREE, Err(full));
-    let Job::Discard(damage) = holder.job() else {
-        panic!("the queue is kept");
-    };
-    assert_eq!(damage.paths[&TREE], [&b""[..], b"/queued", b"/refused"]);
-    holder.state.handle_discarded(damage.scope, damage.error);
-    holder.give_back();
     holder.pass(DELAY);
     assert_eq!(holder.commit().origin.root, other);
+
+    holder.state.delegations[0].begin_return();
+    let stat = (holder.state).inspect(refused, None, |_, _| Ok(()), holder.now);
+    assert_eq!(stat.unwrap(), Answer::Local(()));
+    holder.pass(Duration::from_secs(1));
+    assert_eq!(holder.commit().origin.root, TREE);
+    holder.act_as(1);
+    holder.file(other, "marker");
+}
+
+#[test]
+fn a_loss_takes_what_depends_on_it_and_stops_those_users_until_it_is_acknowledged() {
+    let (mut holder, second, third) = (Holder::new(), InodeId(200_000), InodeId(300_000));
+    holder.delegate(second, "second");
+    holder.delegate(third, "third");
+    let anna = holder.act_as(1);
+    holder.file(TREE, "refused");
+    let bert = holder.act_as(2);
+    holder.file(TREE, "same tree");
+    holder.file(second, "same user");
+    holder.act_as(3);
+    holder.file(third, "unrelated");
+    holder.pass(DELAY);
+    assert_eq!(holder.refuse(Code::AccessDenied), [anna, bert]);
+    holder.give_back();
+    assert_eq!(holder.commit().origin.root, third);
     assert_eq!(holder.state.queue.held_len(), 0);
 
-    let publish = || rename((OUTSIDE, "tree"), (OUTSIDE, "final"));
-    assert_eq!(
-        holder.change(publish()).unwrap_err().code,
-        Code::ClusterFull
-    );
-    assert_eq!(holder.change(publish()).unwrap(), Answer::Remote);
-    let mut sync =
-        |inode| (holder.state).report_loss(Reporter::Sync, None, |loss| loss.scope.contains(inode));
-    assert!(sync(other).is_ok() && sync(refused).is_err() && sync(refused).is_ok());
+    holder.act_as(2);
+    assert_eq!(holder.state.acknowledge(Some(anna)).len(), 1);
+    for dir in [third, OUTSIDE, OUTSIDE] {
+        let error = holder.change(create(dir, "marker")).unwrap_err();
+        assert_eq!(error.code, Code::Io);
+    }
+    holder.state.acknowledge(None);
+    holder.file(third, "marker");
 }
 
 #[test]
@@ -380,22 +453,16 @@ fn idle_and_unknown_delegations_are_returned() {
 }
 
 #[test]
-fn replacing_an_old_file_overtakes_no_other_tree() {
+fn a_change_that_goes_to_the_cluster_overtakes_nothing() {
     let mut holder = Holder::new();
     holder.adopt(Allowance::UNLIMITED);
-    holder.file(ADOPTED, "new");
-    holder.file(TREE, "copy");
-    let replace = rename((ADOPTED, "new"), (ADOPTED, "file"));
-    for _ in 0..2 {
-        assert_eq!(holder.change(replace.clone()).unwrap(), Answer::Wait);
-        assert_eq!(kinds(&holder.commit()), ["Create"]);
-    }
-    holder.local(replace);
-    assert_eq!(
-        holder.state.hand_over::<()>(OLD_FILE, Position::default()),
-        Answer::Wait
-    );
-    assert_eq!(kinds(&holder.commit()), ["Rename"]);
+    holder.file(TREE, "work");
+    let marker = || create(OUTSIDE, "done");
+    assert_eq!(holder.change(marker()).unwrap(), Answer::Wait);
+    assert_eq!(holder.write(OLD_FILE, 0, b"done"), Answer::Wait);
+    holder.commit();
+    assert_eq!(holder.change(marker()).unwrap(), Answer::Remote);
+    assert_eq!(holder.write(OLD_FILE, 0, b"done"), Answer::Remote);
 }
 
 #[test]

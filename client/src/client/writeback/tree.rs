@@ -47,6 +47,8 @@ pub struct Node {
     pub is_open: bool,
     /// The last entry of the queue that changes the inode.
     pub last: Position,
+    /// The last entry that creates the inode or writes to it.
+    pub last_write: Position,
     /// The entries of a directory.
     pub entries: BTreeMap<Vec<u8>, InodeId>,
     /// The target of a symbolic link.
@@ -62,6 +64,7 @@ impl Node {
             is_top: false,
             is_open: false,
             last: Position::default(),
+            last_write: Position::default(),
             entries: BTreeMap::new(),
             target: Vec::new(),
         }

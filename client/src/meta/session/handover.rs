@@ -1,12 +1,16 @@
 //! Continuing a session in another process, which keeps its locks and unnamed files.
 
 use super::{Sessions, is_lost};
+use crate::meta::unexpected;
 use quarry_common::error::{Code, Result};
-use quarry_common::ids::{ChunkId, InodeId, PoolId, SessionId};
-use quarry_common::wire::meta::{Lock, MetaBody, MetaReply, Renewal};
+use quarry_common::ids::{ChunkId, InodeId, PoolId, RequestNumber, SessionId};
+use quarry_common::wire::meta::{Caller, Lock, MetaBody, MetaReply, Op, OpReply, Renewal};
 use serde::{Deserialize, Serialize};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
+
+/// The interval between renewals of a dead process's session, whose lease is unknown.
+const RESUMED_RENEW_EVERY: Duration = Duration::from_secs(1);
 
 /// Gets each new session before its first use.
 pub type SessionObserver = Arc<OnceLock<Box<dyn Fn(SessionId) + Send + Sync>>>;
@@ -81,6 +85,42 @@ impl Sessions {
         {
             Err(error) if !is_lost(&error) && error.code != Code::TooManyOpenFiles => Err(error),
             _ => Ok(()),
+        }
+    }
+
+    /// Sends a mutation of a dead process again, to learn its outcome.
+    pub async fn resend(
+        &self,
+        (session, number): (SessionId, RequestNumber),
+        act_as: Option<&Caller>,
+        op: Op,
+        deadline: Instant,
+    ) -> Result<OpReply> {
+        let body = MetaBody::Mutate {
+            session,
+            number,
+            answered_below: number,
+            op,
+        };
+        match self.state.meta.call(act_as, body, deadline).await? {
+            MetaReply::Done(reply) => Ok(reply),
+            _ => Err(unexpected("the result of a mutation")),
+        }
+    }
+
+    /// Uses the session of a dead process until [`Sessions::abandon`]. `last` must exceed the numbers of all its
+    /// requests, which the metaserver refuses after the first new one.
+    pub fn resume(&self, session: SessionId, last: RequestNumber) {
+        *self.state.renew_every() = RESUMED_RENEW_EVERY;
+        self.state.ranges().handle_lost();
+        self.begin_session(session, |core| core.handle_adopted(session, last.0));
+        self.thaw();
+    }
+
+    /// Stops using a session without ending it.
+    pub fn abandon(&self, session: SessionId) {
+        if self.state.core().handle_lost(session) {
+            self.state.ranges().handle_lost();
         }
     }
 

@@ -13,13 +13,14 @@ use self::ranges::{LeaderTime, OpenChunk, Ranges};
 use crate::meta::tokens::Credentials;
 use crate::meta::{MetaLink, unexpected};
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::{ChunkId, InodeId, PoolId, SessionId, ShardId};
+use quarry_common::ids::{ChunkId, InodeId, PoolId, RequestNumber, SessionId, ShardId};
 use quarry_common::limits::{
     OPEN_INODES_MAX, OPEN_REQUESTS_MAX, SESSION_LEASE, SESSION_RENEW_EVERY,
 };
 use quarry_common::task::{self, BoxFuture};
+use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{MetaBody, MetaReply, Op, OpReply, Renewal};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
@@ -61,6 +62,8 @@ struct State {
     answered: Notify,
     ranges: Arc<Mutex<Ranges>>,
     leader_time: Mutex<LeaderTime>,
+    /// The latest change time in a reply to a mutation, in nanoseconds.
+    last_change: AtomicI64,
     granted: Notify,
     /// Bytes committed since `marks_due` was last notified.
     unmarked: AtomicU64,
@@ -78,10 +81,53 @@ struct Keeper {
     task: JoinHandle<()>,
 }
 
-/// A request number in use, released when the request ends or is dropped.
-struct Open<'a> {
+/// A request number in use. The metaserver keeps the reply until this is dropped.
+pub struct Open<'a> {
     state: &'a State,
     ticket: Ticket,
+}
+
+impl Open<'_> {
+    /// Returns the number of the request within its session.
+    pub fn number(&self) -> RequestNumber {
+        self.ticket.number
+    }
+
+    /// Applies a mutation exactly once under this number.
+    ///
+    /// # Errors
+    /// `SessionLost` if the session has ended, in which case nothing was applied; otherwise as for
+    /// [`Sessions::send_once`].
+    pub async fn send(
+        &self,
+        credentials: Credentials<'_>,
+        op: &Op,
+        deadline: Instant,
+    ) -> Result<OpReply> {
+        let Ticket { session, number } = self.ticket;
+        // Rebuild the body for each attempt: a full reply cache may be why the metaserver refused it.
+        let body = || MetaBody::Mutate {
+            session,
+            number,
+            answered_below: self.state.core().answered_below(&self.ticket),
+            op: op.clone(),
+        };
+        let answer = self.state.meta.call_with(credentials, &body, deadline);
+        match answer.await {
+            Ok(MetaReply::Done(reply)) => {
+                self.state.handle_applied(op);
+                self.state.note_change_time(&reply);
+                Ok(reply)
+            }
+            Ok(_) => Err(unexpected("the result of a mutation")),
+            Err(error) => {
+                if error.code == Code::SessionLost {
+                    self.state.handle_lost(session);
+                }
+                Err(error)
+            }
+        }
+    }
 }
 
 impl Drop for Open<'_> {
@@ -156,6 +202,16 @@ impl State {
         if len > 0 && self.unmarked.fetch_add(len, Ordering::Relaxed) + len >= UNMARKED_MAX {
             self.unmarked.store(0, Ordering::Relaxed);
             self.marks_due.notify_one();
+        }
+    }
+
+    fn note_change_time(&self, reply: &OpReply) {
+        match reply {
+            OpReply::Attr(attr) | OpReply::Made { attr, .. } | OpReply::Appended { attr, .. } => {
+                self.last_change.fetch_max(attr.ctime.0, Ordering::Relaxed);
+            }
+            OpReply::List(replies) => replies.iter().for_each(|one| self.note_change_time(one)),
+            _ => {}
         }
     }
 
@@ -236,6 +292,7 @@ impl Sessions {
             answered: Notify::new(),
             ranges: Arc::default(),
             leader_time: Mutex::default(),
+            last_change: AtomicI64::new(0),
             granted: Notify::new(),
             unmarked: AtomicU64::new(0),
             marks_due: Notify::new(),
@@ -277,6 +334,11 @@ impl Sessions {
             return None;
         }
         Some(session)
+    }
+
+    /// Returns the latest time that the shard has given to a change of this client.
+    pub fn last_change(&self) -> Nanos {
+        Nanos(self.state.last_change.load(Ordering::Relaxed))
     }
 
     /// Records that a metaserver reported a session as ended.
@@ -345,7 +407,11 @@ impl Sessions {
         keeper.get_or_insert_with(|| spawn_keeper(self.state.clone()));
     }
 
-    async fn begin(&self, deadline: Instant) -> Result<Open<'_>> {
+    /// Takes the next request number, of session `only` if that is given.
+    ///
+    /// # Errors
+    /// `SessionLost` if that session has ended; otherwise the same as any metadata request.
+    pub async fn begin_in(&self, only: Option<SessionId>, deadline: Instant) -> Result<Open<'_>> {
         loop {
             self.session(deadline).await?;
             let answered = self.state.answered.notified();
@@ -356,10 +422,15 @@ impl Sessions {
             match begun {
                 None => continue,
                 Some(Ok(ticket)) => {
-                    return Ok(Open {
+                    let open = Open {
                         state: &self.state,
                         ticket,
-                    });
+                    };
+                    if only.is_some_and(|only| only != ticket.session) {
+                        let text = "the session for this operation has ended";
+                        return Err(Error::new(Code::SessionLost, text));
+                    }
+                    return Ok(open);
                 }
                 Some(Err(Full)) => {
                     let wait = tokio::time::timeout_at(deadline.into(), answered);
@@ -403,39 +474,15 @@ impl Sessions {
         let window = &self.state.meta.window;
         let _share = window.take_share(credentials.act_as, deadline).await?;
         loop {
-            let open = self.begin(deadline).await?;
-            let Ticket { session, number } = open.ticket;
-            if only.is_some_and(|only| only != session) {
-                let text = "the session for this operation has ended";
-                return Err(Error::new(Code::SessionLost, text));
-            }
-            // Rebuild the body for each attempt: a full reply cache may be why the metaserver refused it.
-            let body = || MetaBody::Mutate {
-                session,
-                number,
-                answered_below: self.state.core().answered_below(&open.ticket),
-                op: op.clone(),
-            };
-            match self
-                .state
-                .meta
-                .call_with(credentials, &body, deadline)
-                .await
-            {
-                Ok(MetaReply::Done(reply)) => {
-                    self.state.handle_applied(&op);
-                    return Ok((session, reply));
-                }
-                Ok(_) => return Err(unexpected("the result of a mutation")),
-                Err(error) if error.code == Code::SessionLost => {
-                    self.state.handle_lost(session);
-                    // No attempt was or will be applied. The metaserver has the end of the session in its log, and
-                    // returns `UnknownOutcome` for any request that may precede it.
-                    if only.is_some() || Instant::now() >= deadline {
-                        return Err(error);
-                    }
-                }
-                Err(error) => return Err(error),
+            let open = self.begin_in(only, deadline).await?;
+            match open.send(credentials, &op, deadline).await {
+                // No attempt was or will be applied. The metaserver has the end of the session in its log, and
+                // returns `UnknownOutcome` for any request that may precede it.
+                Err(error)
+                    if error.code == Code::SessionLost
+                        && only.is_none()
+                        && Instant::now() < deadline => {}
+                done => return Ok((open.ticket.session, done?)),
             }
         }
     }

@@ -26,6 +26,9 @@ impl ShardService {
     /// Answers a read with `answer`, which gets one view of the state. If the read enters other clients' delegated
     /// trees, the leader recalls them and calls `answer` again once they are returned. Returns the last result and, for
     /// a client with an invalidation stream, the change counter from before that view.
+    ///
+    /// # Errors
+    /// `Overloaded` while a holder has not returned a delegation.
     pub(super) async fn read_recalling<T>(
         &self,
         peer: &Peer,
@@ -58,36 +61,34 @@ impl ShardService {
             if entered.is_empty() {
                 return Ok((point, result));
             }
-            let now = Instant::now();
-            let until = *until.get_or_insert(now + RECALL_READ_WAIT);
-            if now >= until {
-                recalls.recall(&entered, now);
-                return Ok((point, result));
-            }
-            let _timer = trace::phase(Phase::Recall);
-            if !recalls.recall_for_read(&entered, until).await {
-                return Ok((point, result));
-            }
+            let until = *until.get_or_insert_with(|| Instant::now() + RECALL_READ_WAIT);
+            self.await_return(&entered, until).await?;
         }
     }
 
-    /// Gives the holders of delegations below a directory a moment to flush, before a snapshot of it is taken.
-    pub(in crate::serve) async fn recall_below(&self, dir: InodeId) {
-        let recalls = &self.invalidations.recalls;
-        if let Some(table) = recalls.written() {
-            let roots: Vec<InodeId> = table.below(dir).collect();
-            self.recall_briefly(&roots).await;
-        }
+    /// Recalls the delegations below a directory, for a request that covers the whole tree without reading it.
+    ///
+    /// # Errors
+    /// Same as [`ShardService::await_return`].
+    pub(in crate::serve) async fn recall_below(&self, dir: InodeId) -> Result<()> {
+        let Some(table) = self.invalidations.recalls.written() else {
+            return Ok(());
+        };
+        let roots: Vec<InodeId> = table.below(dir).collect();
+        self.await_return(&roots, Instant::now() + RECALL_READ_WAIT)
+            .await
     }
 
-    /// Recalls delegations, and waits for them as long as a read would.
-    pub(in crate::serve) async fn recall_briefly(&self, roots: &[InodeId]) {
-        let until = Instant::now() + RECALL_READ_WAIT;
+    /// Recalls delegations, and waits for their return.
+    ///
+    /// # Errors
+    /// `Overloaded` at `until`, after which the client sends its request again.
+    async fn await_return(&self, roots: &[InodeId], until: Instant) -> Result<()> {
         let _timer = trace::phase(Phase::Recall);
-        self.invalidations
-            .recalls
-            .recall_for_read(roots, until)
-            .await;
+        if self.invalidations.recalls.recall_all(roots, until).await && Instant::now() < until {
+            return Ok(());
+        }
+        Err(self.recall_pending(roots)?)
     }
 
     /// Why a directory should not be adopted, if there is a reason. This evicts it from other clients' caches. A client that
@@ -125,7 +126,7 @@ impl ShardService {
         Ok(files)
     }
 
-    /// Why a mutation has not been applied yet. Clients of every release resend it.
+    /// Why a request has not been answered yet. Clients of every release resend it.
     pub(super) fn recall_pending(&self, roots: &[InodeId]) -> Result<Error> {
         let recalls = &self.invalidations.recalls;
         let mut held = roots.iter().map(|root| (root, recalls.holder(*root)));

@@ -62,7 +62,7 @@ impl ShardService {
     ) -> Result<Reply> {
         let recalls = &self.invalidations.recalls;
         if let Some(dir) = mutation.op.snapshot_dir() {
-            self.recall_below(dir).await;
+            self.recall_below(dir).await?;
         }
         let mut until = None;
         loop {

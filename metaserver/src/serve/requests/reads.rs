@@ -28,6 +28,9 @@ impl ShardService {
         // A wait for a recall or for another shard must not use up the user's slots.
         drop((timer, admitted));
         let caller = self.caller(peer, act_as, opened)?;
+        if let Some(dir) = reads::compared_with_present(read) {
+            Box::pin(self.recall_below(dir)).await?;
+        }
         let watch = peer.watch();
         let answer = |state: &dyn KvRead| {
             reads::own_part(state, read, |state| {

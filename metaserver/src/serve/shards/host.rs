@@ -7,6 +7,7 @@ use crate::shards::link::{BoxFuture, Host};
 use bytes::Bytes;
 use quarry_common::Result;
 use quarry_common::ids::{RequestNumber, SessionId, ShardId, Version};
+use quarry_common::wire::meta::delegation::RECALL_READ_WAIT;
 use quarry_common::wire::meta::txn::InDoubt;
 use quarry_metaserver_state::format::quota_demand::Demand;
 use quarry_metaserver_state::format::reply::Reply;
@@ -102,7 +103,13 @@ impl Host for ShardService {
     }
 
     fn recall(&self, roots: Vec<quarry_common::ids::InodeId>) -> BoxFuture<'_, ()> {
-        Box::pin(async move { self.recall_briefly(&roots).await })
+        let (recalls, until) = (
+            &self.invalidations.recalls,
+            Instant::now() + RECALL_READ_WAIT,
+        );
+        Box::pin(async move {
+            recalls.recall_all(&roots, until).await;
+        })
     }
 
     fn forecast(&self, to: ShardId, part: Part) -> BoxFuture<'_, Result<Vec<Demand>>> {

@@ -77,7 +77,8 @@ async fn pass(service: &Arc<ShardService>, backups: &mut Backups) -> Result<()> 
     let mut failed = None;
     for (dir, number, schedule) in all {
         if let Some(ran_for) = due(&schedule, now) {
-            service.recall_below(dir).await;
+            // A holder that is stuck must not stop backups. The snapshot then has a prefix of its changes.
+            service.recall_below(dir).await.ok();
             let run = service.run(dir, number, &schedule.plan, ran_for)?;
             let ran = Box::pin(service.as_leader().run_schedule(dir, number, run)).await;
             // A shard that is down must not hold up the schedules of other directories.

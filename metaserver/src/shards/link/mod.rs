@@ -11,8 +11,9 @@ pub use message::{CALL_TIMEOUT, Request, call, handle};
 
 use crate::shards::commit::FaultPoint;
 use bytes::Bytes;
-use quarry_common::Result;
-use quarry_common::ids::{RequestNumber, SessionId, ShardId, Version};
+use quarry_common::ids::{InodeId, RequestNumber, SessionId, ShardId, Version};
+use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::engine::delegations::Table;
 use quarry_metaserver_state::format::quota_demand::Demand;
 use quarry_metaserver_state::format::reply::Reply;
 use quarry_metaserver_state::machine::command::Action;
@@ -60,7 +61,7 @@ pub trait Host: Send + Sync {
     fn send(&self, to: ShardId, request: Bytes) -> BoxFuture<'_, Result<Bytes>>;
 
     /// Recalls the delegations with these roots, and waits a moment for their return.
-    fn recall(&self, _roots: Vec<quarry_common::ids::InodeId>) -> BoxFuture<'_, ()> {
+    fn recall(&self, _roots: Vec<InodeId>) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
 
@@ -95,4 +96,20 @@ pub trait Host: Send + Sync {
     fn reach(&self, _point: FaultPoint) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
+}
+
+/// Recalls this shard's delegations below a directory.
+///
+/// # Errors
+/// `Overloaded` while a holder has not returned one.
+pub(crate) async fn recall_below(host: &dyn Host, dir: InodeId) -> Result<()> {
+    let roots: Vec<InodeId> = Table::load(&*host.view())?.below(dir).collect();
+    host.recall(roots.clone()).await;
+    let table = Table::load(&*host.view())?;
+    if roots.iter().all(|root| table.holder(*root).is_none()) {
+        return Ok(());
+    }
+    let text = "a write-back mount has not committed its changes below that directory yet: try \
+                again when that mount responds or its session has expired";
+    Err(Error::new(Code::Overloaded, text))
 }

@@ -402,7 +402,7 @@ impl Leader<'_> {
         level::load(&*self.host.view()).is_ok_and(|level| level >= FeatureLevel::V3)
     }
 
-    /// Gives the write-back mounts in the other shards a moment to flush before a snapshot.
+    /// Recalls the delegations in the other shards before a snapshot. A scheduled one does not wait for a stuck holder.
     async fn recall_for_snapshot(self, job: Job<'_>) -> Result<()> {
         let dir = match job {
             Job::Request(mutation) => mutation.op.snapshot_dir(),
@@ -415,7 +415,15 @@ impl Leader<'_> {
         for shard in shards.iter() {
             requests.push((shard, Request::RecallBelow(dir)));
         }
-        message::call_all(self.host, requests).await.map(drop)
+        match message::call_all(self.host, requests).await {
+            Err(error) if error.code == Code::Changed && matches!(job, Job::Request(_)) => {
+                let text =
+                    "a write-back mount has not committed its changes below that directory yet";
+                Err(Error::new(Code::Overloaded, text))
+            }
+            Err(error) if error.code != Code::Changed => Err(error),
+            _ => Ok(()),
+        }
     }
 
     async fn after_vetoes(self, vetoes: Vec<(ShardId, Veto)>, retries: &mut Retries) -> Attempt {

@@ -65,11 +65,10 @@ pub async fn handle(host: &dyn Host, request: Request) -> Result<Response> {
             host.recall(roots).await;
             Ok(Response::Done)
         }
-        Request::RecallBelow(dir) => {
-            let roots = Table::load(&*host.view())?.below(dir).collect();
-            host.recall(roots).await;
-            Ok(Response::Done)
-        }
+        Request::RecallBelow(dir) => match link::recall_below(host, dir).await {
+            Err(error) if error.code == Code::Overloaded => Ok(Response::Changing),
+            recalled => recalled.map(|()| Response::Done),
+        },
     }
 }
 

@@ -14,7 +14,7 @@ pub use borders::check_borders;
 pub use older_clients::{for_older_client, upgrade};
 
 use crate::shards::link::{self, Host, back_off, join_all};
-use quarry_common::ids::{ChunkId, PoolId, ShardId};
+use quarry_common::ids::{ChunkId, InodeId, PoolId, ShardId};
 use quarry_common::token::Capability;
 use quarry_common::wire::meta::{Caller, Read, ReadReply, View};
 use quarry_common::{Code, Error, Kind, Result};
@@ -46,10 +46,23 @@ pub enum Reply {
     Halves(Vec<Half>),
 }
 
+/// The directory whose latest changes a read lists, including those that a write-back mount has queued.
+pub(crate) fn compared_with_present(read: &Read) -> Option<InodeId> {
+    match read {
+        Read::Touched {
+            dir, newer: None, ..
+        } => Some(*dir),
+        _ => None,
+    }
+}
+
 /// Answers another leader.
 pub async fn handle(host: &dyn Host, request: Request) -> Result<Reply> {
     match request {
         Request::Part(caller, read) => {
+            if let Some(dir) = compared_with_present(&read) {
+                link::recall_below(host, dir).await?;
+            }
             let part = when_unlocked(host, |state| {
                 let mut is_missing = false;
                 let reply = prepared::read(state, &read, |state| {

@@ -5,14 +5,13 @@ use anyhow::{Context, Result, ensure};
 use quarry_common::wire::meta::delegation::RECALL_READ_WAIT;
 use quarry_tests::cluster::Dev;
 use quarry_tests::mounts::Mount;
-use quarry_tests::run::{ok, wait_until};
+use quarry_tests::run::wait_until;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
-use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::process::{Command, Output, Stdio};
 
 /// The holder sends nothing by itself during a test.
 const HOLDS: [&str; 2] = ["-o", "writeback=60"];
@@ -41,11 +40,31 @@ fn signal(mount: &Mount, signal: Signal) -> Result<()> {
     Ok(kill_process(pid.context("the mount runs")?, signal)?)
 }
 
-/// Fails unless `ls` succeeds and lists nothing, which proves that a stopped holder has uncommitted changes.
-fn check_empty(mut ls: Command) -> Result<()> {
-    let listed = String::from_utf8(ok(&mut ls)?.stdout)?;
-    ensure!(listed.is_empty(), "the holder has committed {listed}");
-    Ok(())
+/// Starts the commands while a holder is stopped, and checks that they wait for it. Returns their outputs.
+fn outputs_after_pause<const N: usize>(
+    holder: &Mount,
+    commands: [Command; N],
+) -> Result<Vec<Output>> {
+    signal(holder, Signal::STOP)?;
+    let spawn = |mut command: Command| {
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        command.spawn()
+    };
+    let children: std::io::Result<Vec<_>> = commands.into_iter().map(spawn).collect();
+    let mut children = children?;
+    // Longer than the leader holds one attempt.
+    std::thread::sleep(2 * RECALL_READ_WAIT);
+    let have_waited = children
+        .iter_mut()
+        .all(|it| matches!(it.try_wait(), Ok(None)));
+    signal(holder, Signal::CONT)?;
+    ensure!(have_waited, "a command has passed over a live holder");
+    let outputs = children.into_iter().map(|it| Ok(it.wait_with_output()?));
+    outputs.collect()
+}
+
+fn has(output: &[u8], text: &str) -> bool {
+    String::from_utf8_lossy(output).contains(text)
 }
 
 /// Three metaservers and an ordinary mount. The fields are dropped in this order if a test fails.
@@ -83,10 +102,8 @@ impl Cluster {
 
 fn read(it: &Cluster) -> Result<()> {
     let holder = it.holder_of("read")?;
-    let (dir, started) = (it.other.at("read"), Instant::now());
-    // A slow machine may need longer to flush than a read waits.
-    ensure!(is_filled(&dir) || started.elapsed() >= RECALL_READ_WAIT);
-    wait_until("the files are committed", || Ok(is_filled(&dir)))?;
+    let dir = it.other.at("read");
+    ensure!(is_filled(&dir));
     fs::write(dir.join("small"), "changed")?;
     ensure!(fs::read(holder.at("read/small"))? == b"changed");
     holder.end()
@@ -95,10 +112,8 @@ fn read(it: &Cluster) -> Result<()> {
 fn snapshot(it: &Cluster) -> Result<()> {
     fs::create_dir(it.other.at("kept"))?;
     let holder = it.holder_of("kept/tree")?;
-    let started = Instant::now();
     it.dev.ok(["snapshot", "create", "/kept", "now"])?;
-    let has_given_up = started.elapsed() >= RECALL_READ_WAIT;
-    ensure!(is_filled(&it.other.at("kept/.snapshot/now/tree")) || has_given_up);
+    ensure!(is_filled(&it.other.at("kept/.snapshot/now/tree")));
     holder.end()
 }
 
@@ -114,21 +129,21 @@ fn rename_above(it: &Cluster) -> Result<()> {
 
 fn frozen(it: &Cluster) -> Result<()> {
     fs::create_dir(it.other.at("frozen"))?;
+    it.dev.ok(["snapshot", "create", "/frozen", "before"])?;
     let holder = it.holder_of("frozen/tree")?;
-    signal(&holder, Signal::STOP)?;
-    check_empty(it.dev.quarry(["ls", "/frozen/tree"]))?;
-    it.dev.ok(["snapshot", "create", "/frozen", "now"])?;
-    let mut mkdir = it.dev.quarry(["mkdir", "/frozen/tree/sub"]);
-    let mut mkdir = mkdir.stderr(Stdio::piped()).spawn()?;
-    std::thread::sleep(RECALL_READ_WAIT / 2);
-    let has_waited = mkdir.try_wait()?.is_none();
-    signal(&holder, Signal::CONT)?;
-    let said = String::from_utf8(mkdir.wait_with_output()?.stderr)?;
-    ensure!(has_waited && said.contains("exists"), "{said}");
-    // The other mount's cache of the empty tree is invalidated.
-    wait_until("the files are visible", || {
-        Ok(is_filled(&it.other.at("frozen/tree")))
-    })?;
+    let commands = [
+        it.dev.quarry(["ls", "/frozen/tree"]),
+        it.dev.quarry(["snapshot", "diff", "/frozen", "before"]),
+        it.dev.quarry(["mkdir", "/frozen/tree/sub"]),
+        it.dev.quarry(["snapshot", "create", "/frozen", "now"]),
+    ];
+    let said = outputs_after_pause(&holder, commands)?;
+    ensure!(
+        has(&said[0].stdout, "small") && has(&said[1].stdout, "small"),
+        "{said:?}"
+    );
+    ensure!(has(&said[2].stderr, "exists"), "{said:?}");
+    ensure!(is_filled(&it.other.at("frozen/.snapshot/now/tree")));
     holder.end()
 }
 
@@ -200,7 +215,7 @@ mod long {
         let holder = holder(&servers, &scratch.path().join("holder"))?;
         fill(&holder.at("tree"))?;
         signal(&holder, Signal::STOP)?;
-        check_empty(servers.quarry(["ls", "/tree"]))?;
+        ensure!(servers.ok(["ls", "/tree"])?.stdout.is_empty());
         servers.ok(["mkdir", "/tree/small"])?;
         signal(&holder, Signal::CONT)?;
         wait_until("the holder shows the other client's directory", || {
@@ -232,16 +247,19 @@ mod long {
         let mount = Mount::new(old(&["mount"]), &scratch.path().join("old"))?;
         let first = holder(&servers, &scratch.path().join("first"))?;
         fill(&first.at("read"))?;
-        wait_until("the old mount sees the files", || {
-            Ok(is_filled(&mount.at("read")))
-        })?;
+        ensure!(is_filled(&mount.at("read")));
         first.end()?;
 
         let holder = holder(&servers, &scratch.path().join("holder"))?;
         fill(&holder.at("changed"))?;
+        let said = outputs_after_pause(&holder, [old(&["ls", "/changed"])])?;
+        ensure!(has(&said[0].stdout, "small"), "{said:?}");
+        holder.end()?;
+
+        let holder = self::holder(&servers, &scratch.path().join("holder"))?;
+        fill(&holder.at("created"))?;
         signal(&holder, Signal::STOP)?;
-        check_empty(old(&["ls", "/changed"]))?;
-        let dir = mount.at("changed/sub");
+        let dir = mount.at("created/sub");
         let mkdir = std::thread::spawn(move || fs::create_dir(dir).map_err(|error| error.kind()));
         // Longer than the leader holds one attempt.
         std::thread::sleep(4 * RECALL_READ_WAIT);
@@ -253,7 +271,7 @@ mod long {
             "{made:?}"
         );
         holder.end()?;
-        ensure!(is_filled(&mount.at("changed")));
+        ensure!(is_filled(&mount.at("created")));
         mount.end()
     }
 }

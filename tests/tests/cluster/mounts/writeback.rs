@@ -134,7 +134,6 @@ fn durable(it: &TwoMounts) -> Result<()> {
     fs::write(mount.at("temporary/last"), "whole")?;
     fs::rename(mount.at("temporary"), mount.at("published"))?;
     drop(file);
-    // Its delegation of `synced` ends when the leader finds it dead, but reads do not wait for that.
     mount.kill()?;
     ensure!(fs::read(it.other.at("synced/earlier"))? == b"earlier");
     ensure!(fs::read(it.other.at("synced/below/file"))? == [7; 5_000]);

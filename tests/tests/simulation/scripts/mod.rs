@@ -3,7 +3,7 @@
 mod clocks;
 mod failover;
 mod flipped_bits;
-mod full;
+pub mod full;
 mod gc;
 mod history;
 mod leaders;

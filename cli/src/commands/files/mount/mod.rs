@@ -84,6 +84,13 @@ pub struct Mount {
     /// container, unless --foreground moves it to this process.
     #[arg(long, verbatim_doc_comment)]
     takeover: bool,
+    /// Accept changes again after a mount with -o writeback has lost some
+    ///
+    /// This applies to the calling user, or to all users if that is root.
+    /// First stop the programs whose work was lost. The mount's log lists
+    /// the paths.
+    #[arg(long, conflicts_with = "takeover", verbatim_doc_comment)]
+    acknowledge_loss: bool,
     /// Mount options, separated by commas as for mount(8)
     ///
     /// ro                  same as --read-only
@@ -98,8 +105,8 @@ pub struct Mount {
     /// ttl=SECONDS         cache names and attributes for this long,
     ///                     even if other clients change them
     /// writeback[=SECONDS] commit changes in batches, after 0.1 s or
-    ///                     SECONDS; a crash can lose closed files
-    ///                     that were not synced
+    ///                     SECONDS; a crash of this machine can lose
+    ///                     closed files that were not synced
     /// distant             save round trips to a faraway cluster: small
     ///                     files are first stored with their metadata
     /// log=FILE            log to FILE instead of the system log
@@ -164,6 +171,8 @@ impl Mount {
             return self.supervise_again();
         } else if self.takeover {
             return self.take_over(context);
+        } else if self.acknowledge_loss {
+            return self.acknowledge_losses();
         }
         let plan = self.plan(context)?;
         if plan.settings.options.remount {
@@ -194,6 +203,17 @@ impl Mount {
                 place: place.into(),
             },
         )
+    }
+
+    fn acknowledge_losses(&self) -> Result<()> {
+        let losses = quarry_mount::acknowledge_losses(&self.mountpoint)?;
+        for loss in &losses {
+            note!("quarry: mount: acknowledged that {loss}");
+        }
+        if losses.is_empty() {
+            note!("quarry: mount: there is no loss to acknowledge");
+        }
+        Ok(())
     }
 
     fn settings(&self) -> Result<MountSettings> {

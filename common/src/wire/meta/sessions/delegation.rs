@@ -37,7 +37,7 @@ pub const BATCH_STEPS_MAX: usize = LIST_OPS_MAX;
 /// The leader answers a [`RecallPoll`] after this long at the latest. It is well below the client's timeout per attempt.
 pub const RECALL_POLL_WAIT: Duration = Duration::from_secs(1);
 
-/// Reads and snapshots wait this long after the start of a recall, and then see the committed state.
+/// One attempt of a read or a snapshot waits this long for a recall. A scheduled snapshot then takes what is committed.
 pub const RECALL_READ_WAIT: Duration = Duration::from_millis(1_200);
 
 /// A holder requests no new delegation for this long after a recall, so that the waiting client gets its turn.

@@ -8,7 +8,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from rig import crash, gets_eio, mount, mountpoint, quarry, run, until
+from rig import crash, mount, mountpoint, quarry, run, sync
 
 # The mount sends nothing by itself during a scenario.
 SLOW = "writeback=60"
@@ -30,14 +30,6 @@ def populate(top, directories=2, files=12):
         (top / f"d{directory}").mkdir(parents=True)
         for number in range(files):
             (top / f"d{directory}/f{number}").write_text(f"old {directory} {number}")
-
-
-def sync(place):
-    directory = os.open(place, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
 
 
 def changes_in_old_directories_are_queued_and_visible_at_once():
@@ -88,13 +80,13 @@ def a_tree_walk_adopts_the_next_directories():
     assert contents(here) == contents(there) == contents(model)
 
 
-def a_crash_keeps_a_prefix_of_the_changes():
-    there, has_lost = mount("there"), False
+def a_crash_keeps_the_changes_in_old_directories():
+    there = mount("there")
     for seed in range(3):
         draw, model = random.Random(seed), Path(f"model{seed}")
         for top in (there / f"t{seed}", model):
             populate(top)
-        here, states = mount(f"here{seed}", SLOW), []
+        here = mount(f"here{seed}", SLOW)
         for step in range(60):
             old = draw.choice(sorted(path.relative_to(model) for path in model.glob("*/*")))
             new, action = f"d{draw.randrange(2)}/f{draw.randrange(20)}", draw.randrange(6)
@@ -104,20 +96,13 @@ def a_crash_keeps_a_prefix_of_the_changes():
             for call in calls:
                 call(here / f"t{seed}")
                 call(model)
-                states.append(contents(model))
             if step == 20:
                 sync(here)
-                states = states[-1:]
             elif step == 40:
                 uncommitted(here)
         crash(here)
-        found = contents(there / f"t{seed}")
-        assert found in states, seed
-        if found != states[-1]:
-            has_lost = True
-            assert gets_eio(sync, here)
-        assert contents(here / f"t{seed}") == found
-    assert has_lost
+        assert contents(there / f"t{seed}") == contents(here / f"t{seed}") == contents(model)
+        sync(here)
 
 
 def the_call_that_exceeds_a_quota_fails():
@@ -166,23 +151,6 @@ def a_machines_users_write_back_in_their_homes():
     sync(home)
     owners = json.loads(quarry("stat", "--json", *(f"/home/anna/d/{name}" for name in ("20", "root", "boss"))))
     assert [one["uid"] for one in owners] == [2001, 65534, 65534]
-
-
-def each_user_learns_of_a_loss():
-    for name, uid in [("anna", 2001), ("bert", 2002)]:
-        quarry("user", "add", name, "--uid", str(uid))
-    quarry("machine", "join", quarry("machine", "add", "lab", "/home"), "--out", "lab.toml")
-    home, log = mountpoint("home"), Path("home.log").absolute()
-    quarry("mount", "--source", f"{Path('lab.toml').absolute()}:/home", "-o", f"allow_other,log={log},{SLOW}", home)
-
-    def fails(uid, script):
-        return subprocess.run(["sh", "-ec", script], cwd=home, user=uid, group=uid, extra_groups=[]).returncode != 0
-
-    assert not fails(2001, "cd -P anna; mkdir new; for n in $(seq 20); do echo $n >new/$n; done")
-    crash(home)
-    assert [fails(uid, "sync .") for uid in (2002, 2002, 2001, 2001)] == [True, False, True, False]
-    assert fails(2001, "sync anna")
-    until(lambda: "the latest changes in /home/anna/new" in log.read_text())
 
 
 run(globals())

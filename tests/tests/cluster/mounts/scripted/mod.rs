@@ -64,10 +64,16 @@ scripted! { "sharing.py":
 scripted! { "adoption.py":
     changes_in_old_directories_are_queued_and_visible_at_once
     a_tree_walk_adopts_the_next_directories
-    each_user_learns_of_a_loss
-    a_crash_keeps_a_prefix_of_the_changes
+    a_crash_keeps_the_changes_in_old_directories
     the_call_that_exceeds_a_quota_fails
     a_machines_users_write_back_in_their_homes
+}
+
+scripted! { "ordering.py":
+    every_change_that_is_not_queued_waits_for_the_queue
+    a_crash_of_the_process_loses_no_queued_change
+    a_loss_stops_its_user_until_it_is_acknowledged
+    lost_buffered_data_stops_its_user
 }
 
 scripted! { "contention.py": contending_mounts_stay_coherent }
@@ -79,7 +85,6 @@ scripted! { "restarts.py":
     a_takeover_keeps_the_queue_of_an_existing_directory
     a_takeover_leaves_no_old_page_behind_a_dirty_one
     a_crash_fails_only_what_it_lost
-    a_crash_reports_queued_changes
     a_restart_lets_no_rollback_cut_off_other_records
     a_lock_outlasts_a_slow_restart
     recovery_depends_on_no_path
@@ -130,5 +135,6 @@ mod long {
         a_takeover_keeps_everything
         a_takeover_keeps_buffered_writes
         a_takeover_keeps_the_queue_of_an_existing_directory
+        a_takeover_keeps_an_unreported_loss
     }
 }

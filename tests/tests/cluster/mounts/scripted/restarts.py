@@ -287,16 +287,15 @@ def recovery_depends_on_no_path():
     assert "client.toml" in os.listdir(home)
 
 
-def a_crash_reports_queued_changes():
-    here = mount("here", "writeback=60")
+def a_takeover_keeps_an_unreported_loss():
+    here = mount("here", "writeback=60", os.environ["QUARRY_BEFORE"])
     (here / "tree").mkdir()
     (here / "tree/queued").write_bytes(b"lost")
     crash(here)
     take_over(here)
     assert gets_eio(os.rename, here / "tree", here / "published")
-    assert gets_eio(os.fsync, root := os.open(here, os.O_RDONLY))
-    os.close(root)
-    assert "not committed" in refused("umount", here)
+    quarry("mount", "--acknowledge-loss", here)
+    (here / "tree").rmdir()
 
 
 def no_call_hangs_or_is_applied_twice():

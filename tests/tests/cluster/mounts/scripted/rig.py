@@ -80,6 +80,14 @@ def opened(path, flags=0):
     return os.open(path, os.O_RDWR | os.O_CREAT | flags, 0o644)
 
 
+def sync(place):
+    directory = os.open(place, os.O_RDONLY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)
+
+
 def gets_eio(call, *arguments):
     try:
         call(*arguments)

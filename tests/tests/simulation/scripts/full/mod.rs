@@ -1,6 +1,6 @@
 //! A cluster that stays within a few files of being full, with deletions, snapshots, interrupted uploads and restores.
 
-mod disks;
+pub mod disks;
 
 use super::{MINUTE, SECOND, check_contents, collecting, open, put, random_bytes};
 use crate::cluster::Shape;
