@@ -6,7 +6,7 @@
 use super::delegation::Phase;
 use super::journal::Fact;
 use super::queue::{Author, Entry, Position, Step};
-use super::state::State;
+use super::state::{Barrier, State};
 use crate::client::namespace::escape::escaped;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
@@ -140,16 +140,25 @@ impl State {
     /// Stops the author of a loss.
     pub fn add_loss(&mut self, loss: Loss) {
         let key = self.journal.add(|| Fact::Loss(loss.clone()));
+        self.last_losses.insert(loss.author, (key, loss.clone()));
         self.losses.insert(key, loss);
         self.loss_count += 1;
     }
 
-    /// Checks that no unacknowledged loss satisfies `is_concerned`.
+    /// Checks that no loss satisfies `is_concerned`. An acknowledgement counts only for a loss before `barrier`, because
+    /// the call may have waited for the changes of a later one.
     ///
     /// # Errors
     /// `Io`, with the cause of the first one.
-    pub fn check_losses(&self, is_concerned: impl Fn(&Loss) -> bool) -> Result<()> {
-        let found = self.losses.values().find(|loss| is_concerned(loss));
+    pub fn check_losses(
+        &self,
+        barrier: Barrier,
+        is_concerned: impl Fn(&Loss) -> bool,
+    ) -> Result<()> {
+        let last = self.last_losses.values();
+        let later = last.filter_map(|(key, loss)| (*key > barrier.key).then_some(loss));
+        let mut all = self.losses.values().chain(later);
+        let found = all.find(|loss| is_concerned(loss));
         found.map_or(Ok(()), |loss| Err(loss.error()))
     }
 

@@ -391,7 +391,7 @@ impl WritebackCache {
             cached,
             act_as: client.context.act_as.clone(),
             opens,
-            barrier: state.queue.last(),
+            barrier: state.barrier(),
         });
         let attempt = |state: &mut State, now| state.change(&request, now);
         self.shared.answer(attempt).await
@@ -423,7 +423,7 @@ impl WritebackCache {
             let is_recent = |at| now.instant < at + SPACE_CHECK_INTERVAL;
             let is_due = !state.space_checked_at.is_some_and(is_recent);
             let checks_space = is_due && state.find_local(inode).is_some();
-            (state.queue.last(), checks_space)
+            (state.barrier(), checks_space)
         });
         if checks_space {
             Box::pin(self.check_space()).await;

@@ -63,7 +63,7 @@ impl WritebackCache {
         self.shared.update(|state, _| {
             let is_ordinary = |uid: &Uid| *uid != Uid(0) && *uid != state.user.uid;
             let author = user.filter(is_ordinary).map(|uid| Author(Some(uid)));
-            let result = state.check_losses(|loss| {
+            let result = state.check_losses(state.barrier(), |loss| {
                 author.is_none_or(|author| author == loss.author)
                     || inode.is_some_and(|inode| loss.inodes.contains(&inode))
             });
@@ -125,13 +125,13 @@ impl WritebackCache {
 impl WritebackCache {
     /// Waits until an author's changes so far are committed. Call this before any change that bypasses the cache.
     pub async fn commit(&self, author: Author) -> Result<()> {
-        let barrier = self.shared.update(|state, _| state.queue.last());
+        let barrier = self.shared.update(|state, _| state.barrier());
         (self.wait(|state| state.in_order((author, barrier), None))).await
     }
 
     /// Like [`WritebackCache::commit`], and hands over the inode that is about to be changed.
     pub async fn hand_over_for(&self, author: Author, inode: InodeId) -> Result<()> {
-        let barrier = self.shared.update(|state, _| state.queue.last());
+        let barrier = self.shared.update(|state, _| state.barrier());
         (self.wait(|state| state.hand_over(inode, Some((author, barrier))))).await
     }
 
@@ -140,10 +140,10 @@ impl WritebackCache {
         let (barrier, last) = self.shared.update(|state, _| {
             let held = state.find(inode).map(|at| &state.delegations[at]);
             let last = held.map(|held| held.tree.node(inode).last);
-            (state.queue.last(), last)
+            (state.barrier(), last)
         });
         self.wait(|state| {
-            state.check_losses(|loss| loss.inodes.contains(&inode))?;
+            state.check_losses(barrier, |loss| loss.inodes.contains(&inode))?;
             match state.in_order((author, barrier), None)? {
                 Answer::Remote => state.after(|entry| Some(entry.position) == last),
                 waits => Ok(waits),
@@ -154,8 +154,9 @@ impl WritebackCache {
 
     /// Like [`WritebackCache::commit`] for all authors.
     pub async fn sync_all(&self) -> Result<()> {
+        let barrier = self.shared.update(|state, _| state.barrier());
         self.flush().await?;
-        self.shared.update(|state, _| state.check_losses(|_| true))
+        (self.shared).update(|state, _| state.check_losses(barrier, |_| true))
     }
 
     /// Commits all changes and returns all delegations. The cache stays usable.

@@ -88,6 +88,15 @@ macro_rules! local {
     };
 }
 
+/// The moment at which a call began. The call follows the changes before it, and fails for the losses after it.
+#[derive(Clone, Copy, Debug)]
+pub struct Barrier {
+    /// The end of the queue.
+    pub position: Position,
+    /// The latest key of the journal.
+    pub key: u64,
+}
+
 /// A change that a caller wants to make.
 #[derive(Debug)]
 pub struct Request {
@@ -99,8 +108,8 @@ pub struct Request {
     pub cached: [Option<InodeId>; 2],
     /// The new file stays open until [`State::release`].
     pub opens: bool,
-    /// The end of the queue when the call began.
-    pub barrier: Position,
+    /// When the call began.
+    pub barrier: Barrier,
 }
 
 /// The names from which an operation may take a directory.
@@ -167,6 +176,8 @@ pub struct State {
     pub strays: Vec<(SessionId, InodeId)>,
     /// The losses that nobody has acknowledged, by their keys in the journal.
     pub losses: BTreeMap<u64, Loss>,
+    /// The latest loss of each author with its key, even if it is acknowledged.
+    pub last_losses: BTreeMap<Author, (u64, Loss)>,
     /// The number of losses so far.
     pub loss_count: u64,
     /// The flusher has work that it does not know of.
@@ -195,8 +206,17 @@ impl State {
             in_doubt: None,
             strays: Vec::new(),
             losses: BTreeMap::new(),
+            last_losses: BTreeMap::new(),
             loss_count: 0,
             has_work: false,
+        }
+    }
+
+    /// The barrier of a call that begins now.
+    pub fn barrier(&self) -> Barrier {
+        Barrier {
+            position: self.queue.last(),
+            key: self.journal.last_key,
         }
     }
 
@@ -248,16 +268,16 @@ impl State {
     /// `ClusterFull`, or the loss that has stopped the author.
     pub fn in_order<T>(
         &mut self,
-        (author, barrier): (Author, Position),
+        (author, barrier): (Author, Barrier),
         inode: Option<InodeId>,
     ) -> Result<Answer<T>> {
-        self.check_losses(|loss| loss.author == author)?;
+        self.check_losses(barrier, |loss| loss.author == author)?;
         let last = inode.and_then(|inode| {
             let held = &self.delegations[self.find(inode)?];
             Some(held.tree.node(inode).last)
         });
         self.after(|entry| {
-            entry.origin.author == author && entry.position <= barrier
+            entry.origin.author == author && entry.position <= barrier.position
                 || Some(entry.position) == last
         })
     }
@@ -329,7 +349,7 @@ impl State {
     pub fn hand_over<T>(
         &mut self,
         inode: InodeId,
-        change: Option<(Author, Position)>,
+        change: Option<(Author, Barrier)>,
     ) -> Result<Answer<T>> {
         let at = self.find(inode);
         let answer = match (change, at) {
@@ -354,7 +374,7 @@ impl State {
     pub fn change(&mut self, request: &Request, now: Now) -> Result<Answer<Attr>> {
         let author = Author::of(&request.act_as);
         let change = (author, request.barrier);
-        self.check_losses(|loss| loss.author == author)?;
+        self.check_losses(request.barrier, |loss| loss.author == author)?;
         let (inode, other) = match &request.op {
             Op::SetAttr { inode, set } if set.size.is_some() => {
                 return self.hand_over(*inode, Some(change));
@@ -507,13 +527,13 @@ impl State {
     /// Same as [`State::in_order`], to which `change` is passed.
     pub fn write(
         &mut self,
-        change: (Author, Position),
+        change: (Author, Barrier),
         (inode, offset): (InodeId, Option<u64>),
         data: &[u8],
         now: Now,
     ) -> Result<Answer<()>> {
-        let (author, _) = change;
-        self.check_losses(|loss| loss.author == author)?;
+        let (author, barrier) = change;
+        self.check_losses(barrier, |loss| loss.author == author)?;
         let Some(at) = self.find(inode) else {
             return self.in_order(change, None);
         };

@@ -157,7 +157,7 @@ impl Holder {
             op,
             cached: [None; 2],
             act_as: self.act_as.clone(),
-            barrier: self.state.queue.last(),
+            barrier: self.state.barrier(),
         };
         self.state.change(&request, self.now)
     }
@@ -177,7 +177,7 @@ impl Holder {
     }
 
     fn write(&mut self, inode: InodeId, offset: u64, data: &[u8]) -> Answer<()> {
-        let change = (Author::of(&self.act_as), self.state.queue.last());
+        let change = (Author::of(&self.act_as), self.state.barrier());
         let written = self
             .state
             .write(change, (inode, Some(offset)), data, self.now);
@@ -413,6 +413,22 @@ fn a_loss_takes_what_depends_on_it_and_stops_those_users_until_it_is_acknowledge
     }
     holder.state.acknowledge(None);
     holder.file(third, "marker");
+}
+
+#[test]
+fn a_sync_that_waited_for_lost_changes_fails_although_they_were_acknowledged_first() {
+    let mut holder = Holder::new();
+    let anna = holder.act_as(1);
+    holder.file(TREE, "refused");
+    let waiting = (anna, holder.state.barrier());
+    assert_eq!(holder.state.in_order(waiting, None), Ok(Answer::<()>::Wait));
+    holder.refuse(Code::AccessDenied);
+    holder.state.acknowledge(None);
+
+    let error = holder.state.in_order::<()>(waiting, None).unwrap_err();
+    assert_eq!(error.code, Code::Io);
+    let later = (anna, holder.state.barrier());
+    assert_eq!(holder.state.in_order(later, None), Ok(Answer::<()>::Remote));
 }
 
 #[test]
