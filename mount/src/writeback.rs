@@ -17,7 +17,8 @@ use fuser::{Errno, INodeNo};
 use quarry_client::{Author, Client, SharedFile, WritebackCache};
 use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::{Attr, FileKind, NewMode, Op, SetAttr};
+use quarry_common::locks::LockMode;
+use quarry_common::wire::meta::{Attr, FileKind, Lock, NewMode, Op, SetAttr};
 use std::fs::File;
 use std::sync::Arc;
 
@@ -156,12 +157,20 @@ impl MountState {
         }
     }
 
-    /// Commits a user's queued changes before a lock on `file` is released. Only a writer is told of a failure.
-    pub async fn commit_before_unlock(&self, uid: u32, file: &SharedFile) -> Result<()> {
-        if self.writeback.is_none() || !file.has_locks() {
+    /// Commits a user's queued changes before the locks on `file` that satisfy `is_released` are released. Only a writer
+    /// is told of a failure.
+    pub async fn commit_before_unlock(
+        &self,
+        uid: u32,
+        file: &SharedFile,
+        is_released: impl Fn(&Lock) -> bool,
+    ) -> Result<()> {
+        let mut locks = if self.writeback.is_some() { file.held_locks() } else { Vec::new() };
+        locks.retain(is_released);
+        if locks.is_empty() {
             return Ok(());
         }
-        let is_writer = file.has_exclusive_lock();
+        let is_writer = locks.iter().any(|lock| lock.mode == LockMode::Exclusive);
         let committed = self.commit_queue(uid).await;
         if is_writer { committed } else { Ok(()) }
     }

@@ -13,6 +13,7 @@ use quarry_common::locks::{END, LockKind, LockMode};
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::{Attr, Lock};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 use tokio::sync::oneshot;
 
@@ -133,7 +134,8 @@ impl MountState {
             };
         }
         let Some(lock) = wanted.lock()? else {
-            let committed = self.commit_before_unlock(uid, &open.file).await;
+            let is_own = |lock: &Lock| (lock.kind, lock.owner) == (wanted.kind, wanted.owner);
+            let committed = self.commit_before_unlock(uid, &open.file, is_own).await;
             let range = wanted.start..wanted.end;
             open.file.unlock(wanted.kind, wanted.owner, range).await?;
             self.settle(&open);
@@ -179,6 +181,8 @@ impl MountState {
         self.mark_risk(&open, Risk::Locks);
         if lock.kind == LockKind::Ranges {
             self.add_locker(handle, lock.owner);
+        } else {
+            open.may_have_flock.store(true, Ordering::Relaxed);
         }
         self.revalidate_for_lock(&open.file, &attr).await;
         Ok(())
@@ -217,7 +221,12 @@ impl MountState {
             // The next machine must find all that the database has written. Its own descriptors report a failure.
             Box::pin(self.commit_beside(&attr)).await.ok();
         }
-        let committed = self.commit_before_unlock(uid, &open.file).await;
+        // This may be the last close, after which the kernel releases the file's own locks and accepts no error.
+        let is_own = |held: &Lock| match held.kind {
+            LockKind::Whole => open.may_have_flock.load(Ordering::Relaxed),
+            _ => held.owner == owner || lock(&open.lockers).contains_key(&held.owner),
+        };
+        let committed = self.commit_before_unlock(uid, &open.file, is_own).await;
         lock(&open.lockers).remove(&owner);
         let unlocked = open.file.close_locks(LockKind::Ranges, owner);
         let synced = self.sync(open.clone()).await;

@@ -54,6 +54,8 @@ pub struct OpenFile {
     reading: Option<ReadTimes>,
     /// The owners that locked ranges through this file and have not closed it since.
     pub lockers: Mutex<BTreeMap<LockOwner, Record>>,
+    /// flock(2) has locked this file, or an earlier process has opened it.
+    pub may_have_flock: AtomicBool,
     /// The count of failed appends that predate this open or were reported to it by `fsync` or `close`.
     pub reported_losses: AtomicU64,
     /// The count of those that no further write must report. The kernel turns the error of a long write's later piece into a
@@ -98,6 +100,7 @@ impl OpenFile {
             version,
             reading: None,
             lockers: Mutex::default(),
+            may_have_flock: AtomicBool::new(false),
             has_appended: AtomicBool::new(false),
             avoids_probes: false,
             failed_write: Mutex::default(),
@@ -161,6 +164,7 @@ impl MountState {
             in_snapshot: saved.view != View::Live,
             view: saved.view,
             opener,
+            may_have_flock: AtomicBool::new(true),
             ..OpenFile::new(file, saved.flags, unknown, false)
         };
         match attr.filter(|_| !open.in_snapshot) {

@@ -95,7 +95,7 @@ pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
     }
     if asked_in_vain {
         tracing::warn!(
-            "{shown}: the mount or its cluster is not responding: detached it; the mount keeps trying to write unsynced data for one minute"
+            "{shown}: the mount or its cluster is not responding: detached it; unsynced data is not stored yet: the mount keeps trying for at least a minute, and logs what it loses"
         );
     }
     // After a lazy unmount, the process lives as long as any file is open.

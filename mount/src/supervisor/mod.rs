@@ -30,7 +30,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The pause before each attempt to start a worker after a crash. An outage counts only with `-o timeout`.
+/// The pause before each attempt to start a worker after a crash. An outage counts only with `-o timeout`, and
+/// no failure counts while `-o writeback` has queued changes and the file system is mounted.
 const RESTART_DELAYS: [Duration; 4] = [
     Duration::from_millis(50),
     Duration::from_millis(200),
@@ -175,24 +176,23 @@ impl Supervisor {
         let shown = place.display();
         tracing::error!("{shown}: the mount's process ended with status {code}: starting another");
         let (mut client_file, mut addresses, mut ports) = (None, Vec::new(), Vec::new());
-        let entries = self
-            .store
-            .try_clone()
-            .ok()
-            .and_then(|store| read_all(&store.into()).ok());
-        for (entry, _) in entries.unwrap_or_default() {
+        for entry in self.stored_entries() {
             match entry {
                 Entry::ClientFile(file) => client_file = Some(file),
                 Entry::Address(address) => addresses.push(address),
                 _ => {}
             }
         }
+        let has_queue = self.queued_changes() > 0;
         let mut failures = 0;
         while let Some(delay) = RESTART_DELAYS.get(failures) {
             std::thread::sleep(*delay);
+            // The workers of earlier attempts have exited.
+            self.worker.reap();
             // The leader would take a closed port for the end of the mount, and release its locks.
             ports.extend(addresses.iter().flat_map(UdpSocket::bind));
-            let goes_on = || !is_stopping() && is_connected(&self.device);
+            // Only the store has the queue, so an unmount does not end its commit.
+            let goes_on = || !is_stopping() && (has_queue || is_connected(&self.device));
             let restore = |new: &Process| self.restore(new, &self.store, false, goes_on);
             match self.start_worker(
                 &self.state.launch,
@@ -207,16 +207,41 @@ impl Supervisor {
                 }
                 Err(_) if !goes_on() => {
                     unmount_own(&self.device, &place, &self.state.identity.device).ok();
+                    self.report_lost_queue();
                     return false;
                 }
                 Err(error) => {
                     tracing::error!("{shown}: cannot continue the mount: {error}");
                     failures += usize::from(error.kind() != io::ErrorKind::HostUnreachable);
+                    if has_queue && is_connected(&self.device) {
+                        failures = failures.min(RESTART_DELAYS.len() - 1);
+                    }
                 }
             }
         }
         tracing::error!("{shown}: giving up: run 'quarry umount {shown}', and mount again");
+        self.report_lost_queue();
         false
+    }
+
+    fn stored_entries(&self) -> impl Iterator<Item = Entry> + use<> {
+        let store = self.store.try_clone().ok();
+        let entries = store.and_then(|store| read_all(&store.into()).ok());
+        entries.into_iter().flatten().map(|(entry, _)| entry)
+    }
+
+    /// The number of changes that `-o writeback` has not committed.
+    fn queued_changes(&self) -> usize {
+        let is_change = |entry: &Entry| matches!(entry, Entry::Journal(_, it) if it.is_change());
+        self.stored_entries().filter(is_change).count()
+    }
+
+    fn report_lost_queue(&self) {
+        let count = self.queued_changes();
+        if count > 0 {
+            let shown = Path::new(&self.state.launch.place).display();
+            tracing::error!("{shown}: not committed: the latest {count} changes");
+        }
     }
 
     /// Starts a worker, and calls `restore` once it is connected. Returns it with its store, or kills it.

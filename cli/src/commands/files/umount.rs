@@ -9,7 +9,8 @@ use std::path::PathBuf;
 /// Unmount a cluster, even if it is unreachable
 ///
 /// Unlike umount(8), which also works, this command waits until the mount has shut
-/// down. It fails if a mount with '-o writeback' has lost changes.
+/// down. It fails if a mount with '-o writeback' cannot commit its changes yet, or
+/// has lost some.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Umount {
@@ -28,8 +29,10 @@ impl Umount {
     /// Runs the command.
     ///
     /// # Errors
-    /// The path is not a Quarry mount, the mount is busy, or it has lost changes.
+    /// The path is not a Quarry mount, the mount is busy, or its changes are not committed.
     pub fn run(self, _context: &Context) -> Result<()> {
+        // The unmount logs a warning if it cannot wait for the mount.
+        quarry_common::telemetry::init_from(false, tracing::level_filters::LevelFilter::WARN);
         let how = Unmount {
             lazy: self.lazy,
             force: self.force,

@@ -219,10 +219,15 @@ impl SharedFile {
             .ok()?
     }
 
+    /// The locks that the client holds on the file.
+    pub fn held_locks(&self) -> Vec<Lock> {
+        let locked = self.context().shared.locks.find(self.inode());
+        locked.map_or_else(Vec::new, |locked| locked.all().1)
+    }
+
     /// Whether the client holds an exclusive lock on the file.
     pub fn has_exclusive_lock(&self) -> bool {
-        let locked = self.context().shared.locks.find(self.inode());
-        let locks = locked.map_or_else(Vec::new, |locked| locked.all().1);
+        let locks = self.held_locks();
         locks.iter().any(|lock| lock.mode == LockMode::Exclusive)
     }
 

@@ -200,7 +200,7 @@ impl Shared {
         if self.sessions(session.shard()).current() == Some(session) {
             return Ok(());
         }
-        let text = "the session expired while this client was disconnected";
+        let text = "the session has ended";
         Err(Error::new(Code::SessionLost, text))
     }
 

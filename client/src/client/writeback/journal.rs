@@ -22,6 +22,13 @@ pub trait Journal: Send + Sync {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct JournalEntry(pub(super) Fact);
 
+impl JournalEntry {
+    /// Whether this is a change that may not be committed yet.
+    pub fn is_change(&self) -> bool {
+        matches!(self.0, Fact::Step(..))
+    }
+}
+
 /// The contents of an entry. Variants are only added, at the end.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Fact {

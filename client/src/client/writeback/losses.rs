@@ -124,7 +124,16 @@ impl State {
 
     /// Stops the authors and the trees of the taken entries, which are lost.
     pub(super) fn lose_taken(&mut self, cause: &Error) -> Damage {
-        let damage = self.damage(self.queue.taken(), &cause.text);
+        let cause = match cause.code {
+            Code::SessionLost => "the session has expired or was evicted",
+            _ => &cause.text,
+        };
+        let damage = self.damage(self.queue.taken(), cause);
+        for (_, step) in self.queue.taken().flat_map(|entry| &entry.steps) {
+            if let Step::Op(step) = step {
+                self.lost_inodes.extend(step.new_inode);
+            }
+        }
         for held in &mut self.delegations {
             let mut lost = self.queue.taken();
             if lost.any(|entry| entry.origin.root == held.scope.root) {
@@ -160,6 +169,18 @@ impl State {
         let mut all = self.losses.values().chain(later);
         let found = all.find(|loss| is_concerned(loss));
         found.map_or(Ok(()), |loss| Err(loss.error()))
+    }
+
+    /// Checks that the creation of an inode was not lost.
+    ///
+    /// # Errors
+    /// `Io`, even after the loss is acknowledged.
+    pub fn check_created(&self, inode: InodeId) -> Result<()> {
+        if self.lost_inodes.contains(&inode) {
+            let text = format!("inode {inode} was lost before it was committed");
+            return Err(Error::new(Code::Io, text));
+        }
+        Ok(())
     }
 
     /// Lets an author make changes again, or all for `None`. Returns their losses.

@@ -144,6 +144,7 @@ impl WritebackCache {
         });
         self.wait(|state| {
             state.check_losses(barrier, |loss| loss.inodes.contains(&inode))?;
+            state.check_created(inode)?;
             match state.in_order((author, barrier), None)? {
                 Answer::Remote => state.after(|entry| Some(entry.position) == last),
                 waits => Ok(waits),

@@ -178,6 +178,8 @@ pub struct State {
     pub losses: BTreeMap<u64, Loss>,
     /// The latest loss of each author with its key, even if it is acknowledged.
     pub last_losses: BTreeMap<Author, (u64, Loss)>,
+    /// The new inodes that were lost. No sync of one succeeds.
+    pub lost_inodes: HashSet<InodeId>,
     /// The number of losses so far.
     pub loss_count: u64,
     /// The flusher has work that it does not know of.
@@ -207,6 +209,7 @@ impl State {
             strays: Vec::new(),
             losses: BTreeMap::new(),
             last_losses: BTreeMap::new(),
+            lost_inodes: HashSet::new(),
             loss_count: 0,
             has_work: false,
         }

@@ -419,7 +419,7 @@ fn a_loss_takes_what_depends_on_it_and_stops_those_users_until_it_is_acknowledge
 fn a_sync_that_waited_for_lost_changes_fails_although_they_were_acknowledged_first() {
     let mut holder = Holder::new();
     let anna = holder.act_as(1);
-    holder.file(TREE, "refused");
+    let file = holder.file(TREE, "refused");
     let waiting = (anna, holder.state.barrier());
     assert_eq!(holder.state.in_order(waiting, None), Ok(Answer::<()>::Wait));
     holder.refuse(Code::AccessDenied);
@@ -429,6 +429,8 @@ fn a_sync_that_waited_for_lost_changes_fails_although_they_were_acknowledged_fir
     assert_eq!(error.code, Code::Io);
     let later = (anna, holder.state.barrier());
     assert_eq!(holder.state.in_order(later, None), Ok(Answer::<()>::Remote));
+    assert!(holder.state.check_created(file).is_err());
+    assert!(holder.state.check_created(TREE).is_ok());
 }
 
 #[test]

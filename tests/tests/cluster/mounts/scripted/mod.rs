@@ -74,6 +74,7 @@ scripted! { "ordering.py":
     a_crash_of_the_process_loses_no_queued_change
     a_loss_stops_its_user_until_it_is_acknowledged
     lost_buffered_data_stops_its_user
+    the_queue_outlasts_repeated_crashes_and_an_unmount
 }
 
 scripted! { "contention.py": contending_mounts_stay_coherent }

@@ -7,7 +7,23 @@ import os
 import subprocess
 from pathlib import Path
 
-from rig import crash, gets_eio, mount, mountpoint, opened, quarry, refused, run, sync, take_over, until
+from rig import (
+    cleanup,
+    crash,
+    gets_eio,
+    kill,
+    mount,
+    mountpoint,
+    opened,
+    quarry,
+    refused,
+    run,
+    status,
+    sync,
+    take_over,
+    until,
+    worker,
+)
 
 # The mount sends nothing by itself during a scenario.
 SLOW = "writeback=60"
@@ -119,6 +135,8 @@ def a_loss_stops_its_user_until_it_is_acknowledged():
             assert fails(2001, script), script
         assert not fails(2001, "ls -lR anna; flock -s anna/old grep -qx old anna/old")
         assert gets_eio(sync, home)
+        # The reader does not own the lock, so its close is no unlock.
+        assert not fails(2001, "flock anna/old sh -c 'grep -qx old anna/old; echo $?' | grep -qx 0")
     acknowledge(2001)
     assert not fails(2001, "rm anna/old; sync .")
     quarry("umount", home)
@@ -138,6 +156,29 @@ def lost_buffered_data_stops_its_user():
     crash(here)
     assert gets_eio(os.close, file)
     assert "not committed" in refused("umount", here)
+
+
+def the_queue_outlasts_repeated_crashes_and_an_unmount():
+    quarry("dev", "--dir", "own", "--dataservers", "1", "--processes", "--no-dashboard", "--detach")
+    cleanup.callback(quarry, "dev", "stop", "--dir", "own")
+    os.environ["QUARRY_CLUSTER"] = os.path.abspath("own/client.toml")
+    here, data = mount("here", SLOW), os.urandom(100_000)
+    (here / "tree").mkdir()
+    (here / "tree/file").write_bytes(data)
+    supervisor = int(status(worker(here))[1])
+
+    def workers():
+        processes = (int(path.name) for path in Path("/proc").glob("[0-9]*"))
+        return [pid for pid in processes if status(pid)[1] == str(supervisor) and status(pid)[0] != "Z"]
+
+    quarry("dev", "pause", "data-1", "--dir", "own")
+    for _ in range(6):
+        until(workers)
+        kill(workers()[0])
+    assert b"not stored yet" in quarry("umount", here, stderr=subprocess.STDOUT)
+    quarry("dev", "resume", "data-1", "--dir", "own")
+    until(lambda: status(supervisor)[0] == "Z")
+    assert quarry("cat", "/tree/file") == data
 
 
 run(globals())
