@@ -15,6 +15,7 @@ use crate::data::staging::StagingLimits;
 use crate::data::stripes::{self, STRIPE_LEN_MIN};
 use crate::data::trailer_cache::TrailerCache;
 use crate::data::trouble::REPORT_WITHIN;
+use crate::data::unacknowledged::Unacknowledged;
 use crate::meta::MetaLink;
 use crate::meta::map_cache::{CachedMap, Coverage, MapCache};
 use crate::meta::session::ranges::OpenChunk;
@@ -58,6 +59,8 @@ pub struct DataOptions {
     pub same_host_reads: bool,
     /// The local disk cache, if any.
     pub disk_cache: Option<Arc<DiskCache>>,
+    /// The bytes that all writers together may hold until they are acknowledged.
+    pub memory_max: u64,
 }
 
 /// Everything that one user's readers and writers of chunks need.
@@ -92,6 +95,7 @@ pub struct SharedLink {
     send_turns: SendTurns,
     pub(super) write_load: WriteLoad,
     pub(super) stripe_memory: Arc<Semaphore>,
+    pub(super) unacknowledged: Arc<Unacknowledged>,
     /// One permit per chunk that may stay open after a commit.
     pub(super) open_chunks: Semaphore,
     pub(crate) staging: StagingLimits,
@@ -156,6 +160,7 @@ impl DataLink {
             send_turns: SendTurns::default(),
             write_load: WriteLoad::default(),
             stripe_memory: stripes::memory(),
+            unacknowledged: Unacknowledged::new(options.memory_max),
             open_chunks: Semaphore::new(OPEN_CHUNKS_MAX),
             staging: StagingLimits::default(),
             space_wait: SpaceWait::default(),
@@ -248,13 +253,19 @@ impl DataLink {
 
     /// Makes later pipelines avoid the link to a disk that did not reply to the member `from`, or else to this client.
     /// Any failure makes the leader probe.
-    pub(super) fn handle_link_failure(&self, from: Option<DiskId>, to: DiskId, error: &Error) {
+    pub(super) fn handle_link_failure(
+        &self,
+        head: Option<DiskId>,
+        (from, to): (Option<DiskId>, DiskId),
+        error: &Error,
+    ) {
         let map = self.map.get();
         let server = |disk| Some(map.disk(disk).ok()?.0.server);
         if let Some(to) =
             server(to).filter(|_| is_silence(error) || error.code == Code::Configuration)
         {
-            lock(&self.routes).handle_failure((from.and_then(server), to), Instant::now());
+            let link = (from.and_then(server), to);
+            lock(&self.routes).handle_failure(head.and_then(server), link, Instant::now());
         }
         match from {
             None if is_silence(error) => self.report(Trouble::Unreachable, vec![to]),

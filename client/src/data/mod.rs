@@ -21,6 +21,7 @@ mod staging;
 mod stripes;
 mod trailer_cache;
 mod trouble;
+mod unacknowledged;
 mod writer;
 
 pub use link::{DataLink, DataOptions, Target, peer_of};

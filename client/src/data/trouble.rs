@@ -11,6 +11,7 @@ use quarry_common::wire::data::DataRequest;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::faults::{FaultsOp, FaultsReply, Trouble};
 use quarry_common::wire::meta::{AdminOp, MetaBody, MetaReply};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
@@ -18,6 +19,11 @@ use tokio::time::sleep;
 /// A write is reported after this many checks without an acknowledgement.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 const STALLED_AFTER_CHECKS: u32 = 3;
+
+/// A path is slow if it has had data to carry for this many checks, and has carried it at such a rate, in bytes per
+/// second. Below that range, the pipeline has stalled.
+const SLOW_AFTER_CHECKS: u32 = 6;
+const SLOW_RATES: Range<u64> = 20_000..500_000;
 
 /// The least interval between reports of one kind: every second check.
 const REPORT_EVERY: Duration = Duration::from_millis(900);
@@ -94,6 +100,31 @@ impl DataLink {
     /// See [`SharedLink::recheck`].
     pub(super) fn recheck(&self, disk: DiskId) {
         self.shared.recheck(&self.transport, disk);
+    }
+
+    /// Completes when a write should start again at another head, because the path to this one is slow. `is_busy` says
+    /// whether the writer waits for the pipeline.
+    pub(super) async fn slow_path(&self, target: &Target, is_busy: impl Fn() -> bool) {
+        let began = Instant::now();
+        let window = CHECK_EVERY * SLOW_AFTER_CHECKS;
+        sleep(CHECK_EVERY).await;
+        'measuring: loop {
+            let before = self.transport.moved(&target.head);
+            for _ in 0..SLOW_AFTER_CHECKS {
+                sleep(CHECK_EVERY).await;
+                if !is_busy() {
+                    continue 'measuring;
+                }
+            }
+            let moved = self.transport.moved(&target.head).saturating_sub(before);
+            let pipeline = servers_of(&self.map.get(), target.members.iter().copied());
+            if SLOW_RATES.contains(&(moved / window.as_secs()))
+                && self.transport.chooses_heads()
+                && lock(&self.routes).handle_slow_head(&pipeline, began, Instant::now())
+            {
+                return;
+            }
+        }
     }
 
     /// Completes when a stalled write should start again elsewhere, because its group has other members by now or the

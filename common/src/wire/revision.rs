@@ -18,13 +18,16 @@ pub enum Revision {
     V4,
     /// Release 0.5.0: further variants of the messages.
     V5,
+    /// Release 0.6.0: further variants of the messages.
+    V6,
 }
 
 impl Revision {
     /// The newest revision that this build speaks.
-    pub const LATEST: Revision = Revision::V5;
+    pub const LATEST: Revision = Revision::V6;
 
-    const NEWEST_FIRST: [Revision; 5] = [
+    const NEWEST_FIRST: [Revision; 6] = [
+        Revision::V6,
         Revision::V5,
         Revision::V4,
         Revision::V3,
@@ -40,6 +43,7 @@ impl Revision {
             Revision::V3 => b"quarry/3",
             Revision::V4 => b"quarry/4",
             Revision::V5 => b"quarry/5",
+            Revision::V6 => b"quarry/6",
         }
     }
 
@@ -71,6 +75,7 @@ mod tests {
         assert_eq!(Revision::from_alpn(b"quarry/3"), Some(Revision::V3));
         assert_eq!(Revision::from_alpn(b"quarry/4"), Some(Revision::V4));
         assert_eq!(Revision::from_alpn(b"quarry/5"), Some(Revision::V5));
+        assert_eq!(Revision::from_alpn(b"quarry/6"), Some(Revision::V6));
         assert_eq!(Revision::from_alpn(b"h3"), None);
     }
 }

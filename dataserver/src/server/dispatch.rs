@@ -6,7 +6,7 @@ use crate::node::Node;
 use crate::node::caller::Caller;
 use crate::node::overload::Requester;
 use crate::node::users::Shares;
-use crate::pipeline::{hop, rotation, small};
+use crate::pipeline::{hop, order, small};
 use crate::read;
 use crate::read::tcp::Issuer;
 use crate::repair;
@@ -141,10 +141,10 @@ async fn answer(
             payload.len()
         )));
     }
-    let (head, payload) = rotation::split(payload);
+    let (order, payload) = order::split(payload);
     match codec::decode::<DataRequest>("a request", payload).inspect(trace::describe_data)? {
         DataRequest::WriteSmall { target, data, crc } => {
-            let macs = small::write_rotated(node, caller, head, target, data, crc).await?;
+            let macs = small::write_in_order(node, caller, order, target, data, crc).await?;
             Ok(DataReply::Written { macs })
         }
         DataRequest::Read(wanted) => read::small(node, caller, wanted).await,
@@ -246,16 +246,16 @@ async fn write_chunk(
 ) {
     let (mut reader, mut writer) = (BulkReader::new(recv), BulkWriter::new(send));
     let decoded = encoded_header(&mut reader).await.and_then(|(user, bytes)| {
-        let (head, bytes) = rotation::split(&bytes);
+        let (order, bytes) = order::split(&bytes);
         Ok((
             user,
-            head,
+            order,
             codec::decode::<WriteChunk>("a stream header", bytes)?,
         ))
     });
     match decoded {
-        Ok((user, head, header)) => {
-            let serving = hop::serve_rotated(node, caller, head, header, reader, writer);
+        Ok((user, order, header)) => {
+            let serving = hop::serve_in_order(node, caller, order, header, reader, writer);
             shares.requester(user).scope(serving).await;
         }
         Err(error) => {

@@ -16,6 +16,8 @@ pub(crate) struct Machines {
     /// With the host name of each that has no configured label.
     pub dataservers: BTreeMap<ServerId, (MachineId, Option<String>)>,
     pub metaservers: BTreeMap<ServerId, MachineId>,
+    /// The metaservers beside each dataserver when it last stopped. Its identity would not do, because a reboot changes it.
+    last_beside: BTreeMap<ServerId, Vec<ServerId>>,
 }
 
 fn host_of(address: &str) -> &str {
@@ -50,6 +52,15 @@ pub(crate) fn kept_label(topology: &Topology, server: ServerId, name: &str) -> O
 }
 
 impl Machines {
+    /// Drops the identities of the dataservers that have stopped, and remembers the metaservers beside them.
+    pub fn retain(&mut self, topology: &Topology, is_running: impl Fn(ServerId) -> bool) {
+        let stopped = self.dataservers.keys().filter(|id| !is_running(**id));
+        let beside =
+            Vec::from_iter(stopped.map(|id| (*id, self.metaservers_beside(topology, *id))));
+        self.last_beside.extend(beside);
+        self.dataservers.retain(|id, _| is_running(*id));
+    }
+
     fn ids(&self) -> impl Iterator<Item = MachineId> {
         self.dataservers
             .values()
@@ -158,9 +169,11 @@ impl Machines {
             return Vec::new();
         }
         let machine = self.machine();
+        let last = self.last_beside.get(&dataserver);
         let is_beside =
             |id: &ServerId| match (self.metaservers.get(id), self.dataservers.get(&dataserver)) {
                 (Some(one), Some((other, _))) => machine(*one) == machine(*other),
+                (_, None) if last.is_some_and(|last| last.contains(id)) => true,
                 _ => host_of(&topology.metaservers[id]) == host,
             };
         topology
@@ -334,6 +347,10 @@ mod tests {
                 beside.len(),
                 kernels.iter().filter(|kernel| **kernel == 1).count()
             );
+            // The machine reboots, and its metaserver is back first.
+            machines.retain(&topology, |id| id != ServerId(1));
+            machines.metaservers.get_mut(&ServerId(1)).unwrap().kernel = 9;
+            assert_eq!(machines.metaservers_beside(&topology, ServerId(1)), beside);
         }
     }
 }

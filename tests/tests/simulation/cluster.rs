@@ -30,6 +30,8 @@ pub struct Shape {
     pub metaservers: u32,
     /// Each has one disk.
     pub dataservers: u32,
+    /// Fewer dataservers make for fewer replicas.
+    pub replicas_max: u32,
     pub shards: u32,
     pub commit_protocol: Protocol,
     pub heartbeat_interval_ms: u64,
@@ -44,6 +46,7 @@ impl Default for Shape {
         Shape {
             metaservers: 3,
             dataservers: 3,
+            replicas_max: 3,
             shards: 1,
             commit_protocol: Protocol::ThreePhase,
             heartbeat_interval_ms: 100,
@@ -249,7 +252,7 @@ impl Cluster {
         };
         let seed = self.admin.get().is_none().then(|| ClusterSeed {
             cluster,
-            replicas: shape.dataservers.min(3) as _,
+            replicas: shape.dataservers.min(shape.replicas_max) as _,
             min_members: shape.dataservers.min(2) as _,
             pg_count: 8,
             dataservers: shape.dataservers,

@@ -138,6 +138,7 @@ impl Client {
                 host,
                 same_host_reads: options.same_host_reads,
                 disk_cache,
+                memory_max: options.memory_max,
             };
             let data = DataLink::new(transport, meta.clone(), map, shards.clone(), data_options);
             let budget = Arc::new(MemoryBudget::new(options.memory_max));

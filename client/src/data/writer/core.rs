@@ -161,6 +161,13 @@ impl Core {
         }
     }
 
+    /// Requests a flush, unless an acknowledgement will come anyway.
+    pub fn free_memory(&mut self) {
+        if self.requested.is_empty() && !self.awaits_reply() {
+            self.handle_flush();
+        }
+    }
+
     /// Makes the open chunk end with the next requested flush, or at once if everything is acknowledged.
     pub fn stop_growing(&mut self) {
         if let Some(attempt) = &mut self.attempt {

@@ -11,6 +11,7 @@ mod small;
 use self::core::{Core, Durable, HELD_MAX, Part, Plan};
 use self::retry::RetryPolicy;
 use crate::data::stripes::Stripe;
+use crate::data::unacknowledged::Share;
 use crate::data::{DataLink, Target};
 use crate::meta::session::ranges::OpenChunk;
 use crate::transport::WriteStream;
@@ -140,9 +141,10 @@ impl Results {
     }
 }
 
-#[derive(Default)]
 struct Shared {
     core: Mutex<Core>,
+    /// The data that the core holds.
+    held: Share,
     results: Mutex<Results>,
     /// Notified when data arrives or the range ends.
     fed: Notify,
@@ -153,6 +155,12 @@ struct Shared {
 impl Shared {
     fn core(&self) -> MutexGuard<'_, Core> {
         self.core.lock().expect("no holder of this lock panics")
+    }
+
+    fn handle_acknowledged(&self) {
+        let core = self.core();
+        self.held.set(core.held_len());
+        self.has_space.notify_one();
     }
 }
 
@@ -188,7 +196,13 @@ impl Flush {
 impl RangeWriter {
     /// Starts a range of a file in `shard`.
     pub fn start(link: Arc<DataLink>, shard: ShardId) -> RangeWriter {
-        let shared = Arc::<Shared>::default();
+        let shared = Arc::new(Shared {
+            core: Mutex::default(),
+            held: link.unacknowledged.share(),
+            results: Mutex::default(),
+            fed: Notify::new(),
+            has_space: Notify::new(),
+        });
         let runner = Runner {
             link,
             shard,
@@ -213,6 +227,7 @@ impl RangeWriter {
             let mut core = writer.0.shared.core();
             pieces.for_each(|bytes| core.handle_bytes(bytes));
             core.handle_end();
+            writer.0.shared.held.set(core.held_len());
         }
         writer.end()
     }
@@ -230,8 +245,12 @@ impl RangeWriter {
             }
             {
                 let mut core = shared.core();
-                if core.held_len() < HELD_MAX {
+                if !shared.held.may_grow() {
+                    core.free_memory();
+                    shared.fed.notify_one();
+                } else if core.held_len() < HELD_MAX {
                     core.handle_bytes(bytes.clone());
+                    shared.held.set(core.held_len());
                     drop(core);
                     shared.fed.notify_one();
                     return;
@@ -310,6 +329,8 @@ struct Failure {
     disk: Option<DiskId>,
     /// The member that reported the failure. It may itself be the one that is disconnected.
     reporter: Option<DiskId>,
+    /// The first member of the pipeline.
+    head: Option<DiskId>,
     error: Error,
     /// How long the pipeline had been idle and healthy before the failure.
     idle: Duration,
@@ -323,6 +344,7 @@ impl Failure {
         Failure {
             disk,
             reporter: None,
+            head: None,
             error,
             idle: Duration::ZERO,
             is_rotated: false,
@@ -388,7 +410,7 @@ impl Runner {
                 }
                 retry.handle(failure).await?;
             }
-            self.shared.has_space.notify_one();
+            self.shared.handle_acknowledged();
         }
     }
 
@@ -407,6 +429,12 @@ impl Runner {
 
     fn keep(&self, part: Part, target: &Target) {
         lock(&self.shared.results).add(WrittenPart::new(part, target));
+    }
+
+    /// Abandons a chunk that has not failed.
+    fn leave(&self, target: &Target) {
+        let prefix = self.shared.core().give_up(false);
+        prefix.into_iter().for_each(|part| self.keep(part, target));
     }
 
     async fn stream(
@@ -448,8 +476,12 @@ impl Runner {
             () = overtaken, if *may_move => {
                 *may_move = false;
                 tracing::debug!(members = ?target.members, "moving a stripe away from a slow pipeline");
-                let prefix = self.shared.core().give_up(false);
-                prefix.into_iter().for_each(|part| self.keep(part, &target));
+                self.leave(&target);
+                return Ok(());
+            }
+            () = self.link.slow_path(&target, || progress().is_some()) => {
+                tracing::debug!(head = %target.head.server, "moving a chunk away from a slow path");
+                self.leave(&target);
                 return Ok(());
             }
         };
@@ -463,6 +495,7 @@ impl Runner {
                 Ok(())
             }
             Err(mut failure) => {
+                failure.head = Some(target.disk);
                 failure.is_rotated = target.is_rotated;
                 failure.disk = if failure.is_our_silence() {
                     None
@@ -592,7 +625,7 @@ impl Runner {
                     } => {
                         let durable = Durable { len, crc, macs };
                         let part = self.shared.core().handle_ack(durable, sealed)?;
-                        self.shared.has_space.notify_one();
+                        self.shared.handle_acknowledged();
                         if let Some(part) = part {
                             return Ok(part);
                         }

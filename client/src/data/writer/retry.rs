@@ -91,6 +91,7 @@ impl RetryPolicy {
         let Failure {
             disk,
             reporter,
+            head,
             error,
             is_rotated,
             ..
@@ -99,7 +100,10 @@ impl RetryPolicy {
             self.link.handle_head_refused();
             return Ok(());
         }
-        disk.inspect(|disk| self.link.handle_link_failure(reporter, *disk, &error));
+        disk.inspect(|disk| {
+            self.link
+                .handle_link_failure(head, (reporter, *disk), &error)
+        });
         self.count += 1;
         if error.code == Code::Overloaded {
             self.handle_congestion();

@@ -23,6 +23,8 @@ pub enum Probe {
     Link(ServerId),
     /// From a dataserver. Reply: `Pong`.
     Payload(Bytes),
+    /// Like `Link`, but the outcome may be [`ProbeOutcome::Lossy`]. From revision 6 on.
+    LinkWithLoss(ServerId),
 }
 
 /// The result of probing a disk or a link.
@@ -35,6 +37,8 @@ pub enum ProbeOutcome {
     Failed(String),
     /// The probe proves nothing, for example because the disk is full or the peer runs an older release.
     Unknown,
+    /// The link has lately lost this percentage of its packets.
+    Lossy(u8),
 }
 
 /// The result of [`Probe::Server`].

@@ -55,6 +55,7 @@ pub(crate) fn symptom_of_link(outcome: &ProbeOutcome) -> Option<Symptom> {
         ProbeOutcome::Took(time) if *time < LINK_WAIT / 4 => {
             (*time >= SLOW_MIN).then_some(Symptom::Slow)
         }
+        ProbeOutcome::Lossy(_) => Some(Symptom::Slow),
         ProbeOutcome::Unknown => None,
         _ => Some(Symptom::Fails),
     }
@@ -79,7 +80,7 @@ fn time_of(outcome: &ProbeOutcome) -> Option<Duration> {
     match outcome {
         ProbeOutcome::Took(time) => Some(*time),
         ProbeOutcome::Stalled => Some(DISK_WAIT),
-        ProbeOutcome::Failed(_) | ProbeOutcome::Unknown => None,
+        ProbeOutcome::Failed(_) | ProbeOutcome::Unknown | ProbeOutcome::Lossy(_) => None,
     }
 }
 
@@ -88,6 +89,16 @@ impl Examination {
         self.servers
             .iter()
             .filter_map(|(id, reply)| Some((*id, &reply.as_ref().ok()?.0)))
+    }
+
+    /// Whether a link works that does not lead to or from a part.
+    pub(super) fn has_working_link_beside(&self, part: Component) -> bool {
+        let servers = part.servers();
+        self.links.iter().any(|((from, to), outcome)| {
+            matches!(outcome, ProbeOutcome::Took(_) | ProbeOutcome::Lossy(_))
+                && !servers.contains(from)
+                && !servers.contains(to)
+        })
     }
 
     /// `None` if the results prove nothing.
@@ -204,6 +215,12 @@ impl Examination {
     ) -> Option<String> {
         if let ProbeOutcome::Failed(cause) = outcome {
             return Some(cause.clone());
+        }
+        if let ProbeOutcome::Lossy(percentage) = outcome {
+            // Loss on all links comes from load.
+            let is_singled_out = self.links.values().any(|other| time_of(other).is_some());
+            return (symptom == Symptom::Slow && is_singled_out)
+                .then(|| format!("{percentage} % of the packets are lost"));
         }
         let took = time_of(outcome)?;
         let rates = self

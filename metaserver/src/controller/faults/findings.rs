@@ -17,9 +17,6 @@ const STILL_SLOW_AFTER: Duration = Duration::from_secs(8);
 /// A confirmed finding ends after this many examinations in a row without it.
 const CLEARED_AFTER: u32 = 3;
 
-/// At most one in this many dataservers is evicted as a whole. More point to the network between them.
-const EVICTED_SHARE: usize = 5;
-
 /// How long a symptom must last. Slowness is less urgent, and noise can imitate it.
 fn confirmed_after(symptom: Symptom) -> Duration {
     match symptom {
@@ -35,6 +32,8 @@ struct Finding {
     due_at: Instant,
     is_confirmed: bool,
     is_evicted: bool,
+    /// Other dataservers have reached each other at the same time, so the network as a whole is not the cause.
+    is_singled_out: bool,
     passes: u32,
 }
 
@@ -72,9 +71,11 @@ impl Findings {
                 due_at: now,
                 is_confirmed: false,
                 is_evicted: false,
+                is_singled_out: false,
                 passes: 0,
             };
             let finding = self.0.entry(*key).or_insert(new);
+            finding.is_singled_out |= examination.has_working_link_beside(*part);
             let confirmed_at = finding.since + confirmed_after(*symptom);
             if began >= confirmed_at && !std::mem::replace(&mut finding.is_confirmed, true) {
                 tracing::warn!(?symptom, "probes blame {part}: {cause}");
@@ -127,10 +128,8 @@ impl Findings {
         map: &ClusterMap,
         serves: impl Fn(DiskId) -> bool,
     ) -> BTreeMap<DiskId, String> {
-        let (mut evicted, mut servers_left) = (
-            BTreeMap::new(),
-            (map.topology.servers.len() / EVICTED_SHARE).max(1),
-        );
+        let mut evicted = BTreeMap::new();
+        let mut has_evicted_server = false;
         let mut failing =
             Vec::from_iter(self.0.iter_mut().filter(|((_, symptom), finding)| {
                 *symptom == Symptom::Fails && finding.is_confirmed
@@ -138,21 +137,23 @@ impl Findings {
         failing.sort_by_key(|(_, finding)| finding.since);
         for ((part, _), finding) in failing {
             finding.is_evicted = false;
-            let (disks, cause, servers) = match *part {
-                Component::Disk(_, disk) => (vec![disk], finding.cause.clone(), 0),
+            let (disks, cause, is_server) = match *part {
+                Component::Disk(_, disk) => (vec![disk], finding.cause.clone(), false),
                 Component::Dataserver(id) => (
                     map.disks_of(id).map(|(disk, _)| disk).collect(),
                     format!("{part} fails its probes"),
-                    1,
+                    true,
                 ),
                 Component::Link(..) | Component::LeaderLink(_) => continue,
             };
-            if servers <= servers_left
+            // If no others reach each other, further evictions would gain nothing.
+            if (finding.is_singled_out || !(is_server && has_evicted_server))
                 && can_spare(&map.topology, &disks, |disk| {
                     serves(disk) && !evicted.contains_key(&disk)
                 })
             {
-                (finding.is_evicted, servers_left) = (true, servers_left - servers);
+                finding.is_evicted = true;
+                has_evicted_server |= is_server;
                 evicted.extend(disks.into_iter().map(|disk| (disk, cause.clone())));
             }
         }

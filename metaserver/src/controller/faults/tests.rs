@@ -174,6 +174,24 @@ fn evictions_leave_min_members_and_the_rest_is_critical() {
 }
 
 #[test]
+fn faulty_servers_are_evicted_while_min_members_are_left() {
+    for (servers, faulty) in [(4, vec![3, 4]), (5, vec![3, 4, 5])] {
+        let mut model = Model::new(servers);
+        model.link = |from, to| fails_if(from.max(to) > 2);
+        assert_eq!(model.run(60).0, faulty);
+    }
+}
+
+#[test]
+fn loss_is_blamed_unless_every_link_has_it() {
+    let mut model = Model::new(3);
+    model.link = |_, to| if to == 3 { ProbeOutcome::Lossy(20) } else { took(1) };
+    assert_eq!(model.run(60), (vec![], vec![FaultKind::SlowLink]));
+    model.link = |_, _| ProbeOutcome::Lossy(20);
+    assert_eq!(model.run(60), (vec![], vec![]));
+}
+
+#[test]
 fn a_firewall_between_all_dataservers_is_critical() {
     for servers in [2, 3, 9] {
         let mut model = Model::new(servers);

@@ -12,6 +12,7 @@ mod linearizability;
 
 mod merging;
 mod networks;
+mod reachability;
 mod scale_out;
 mod scrub;
 mod single_faults;

@@ -54,7 +54,11 @@ impl ClusterService {
                 ))
             }
             FaultsOp::Follower(report) => self
-                .handle_follower(peer, report)
+                .handle_follower(peer, report, None)
+                .await
+                .map(|()| FaultsReply::Noted),
+            FaultsOp::FollowerWithReach { report, unreached } => self
+                .handle_follower(peer, report, Some(unreached))
                 .await
                 .map(|()| FaultsReply::Noted),
             FaultsOp::Status => self.list_faults(peer).map(FaultsReply::Status),
@@ -67,9 +71,10 @@ impl ClusterService {
 
     /// Clears the probe results and complaints of a dataserver that has restarted.
     pub(super) fn forget_faults(&self, server: ServerId) {
+        let map = self.map();
         let mut faults = self.faults();
         faults.schedule.forget(server);
-        faults.machines.dataservers.remove(&server);
+        faults.machines.retain(&map.topology, |id| id != server);
         faults.findings.retain(|id| id != server);
         faults.complaints.retain(|id| id != server, Instant::now());
         self.evict_disks(&mut faults);

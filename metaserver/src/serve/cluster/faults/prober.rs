@@ -59,7 +59,7 @@ impl ClusterService {
         let up = self.health().servers_up(&map, now);
         faults.schedule.set_servers(&up, now);
         faults.findings.retain(|id| up.contains(&id));
-        faults.machines.dataservers.retain(|id, _| up.contains(id));
+        faults.machines.retain(&map.topology, |id| up.contains(&id));
         faults
             .complaints
             .retain(|id| up.contains(&id) && !faults.findings.suspects(id), now);
@@ -209,6 +209,12 @@ impl ClusterService {
         if peer.connection.revision() < Revision::V5 {
             return Ok(None);
         }
+        let probe = match probe {
+            Probe::Link(to) if peer.connection.revision() >= Revision::V6 => {
+                Probe::LinkWithLoss(to)
+            }
+            probe => probe,
+        };
         let began = Instant::now();
         let asked = peer
             .requests

@@ -1,10 +1,14 @@
 //! Runs the probes that the leader asks for. The leader compares the results, and draws the conclusions.
 
+mod loss;
+
+use self::loss::{LossEstimate, PACKETS_MIN, Packets};
 use crate::disk::Disk;
 use crate::disk::directory::watchdog::is_busy;
 use crate::node::caller::Caller;
 use crate::node::{Node, call_peer, unix_seconds};
 use bytes::Bytes;
+use quarry_common::identity::PeerName;
 use quarry_common::ids::{OpenNumber, ServerId};
 use quarry_common::machine::MachineId;
 use quarry_common::net::Peer;
@@ -27,9 +31,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 /// The round trips that slow start needs for the payload.
 const ROUND_TRIPS: u32 = 5;
 
-/// A link that loses a tenth of its packets takes at least a retransmission timeout, unless the probe was lucky.
-const LOSSY_TIME_MIN: Duration = Duration::from_millis(25);
-
 /// Beyond this many connections to other dataservers, those end that were not used for a minute or two.
 const CONNECTIONS_KEPT: usize = 32;
 const UNUSED_AFTER: Duration = Duration::from_secs(60);
@@ -40,6 +41,7 @@ pub(crate) struct Probes {
     /// Set unless the configuration has a host label.
     pub host_name: OnceLock<String>,
     bytes_per_second: AtomicU64,
+    losses: Mutex<BTreeMap<ServerId, LossEstimate>>,
     /// At most one per disk, so that a hung disk holds one thread.
     running: Mutex<BTreeMap<OpenNumber, Running>>,
 }
@@ -106,6 +108,15 @@ pub(crate) async fn answer(node: &Node, caller: Caller, probe: Probe) -> Result<
         (Caller::Metaserver(_), Probe::Link(to)) => {
             Ok(DataReply::ProbedLink(probe_link(node, to).await))
         }
+        (Caller::Metaserver(_), Probe::LinkWithLoss(to)) => {
+            let mut outcome = probe_link(node, to).await;
+            if matches!(outcome, ProbeOutcome::Took(_)) {
+                outcome = lost_percentage(node, to)
+                    .await
+                    .map_or(outcome, ProbeOutcome::Lossy);
+            }
+            Ok(DataReply::ProbedLink(outcome))
+        }
         (Caller::Dataserver(..), Probe::Payload(_)) => Ok(DataReply::Pong),
         _ => Err(Error::new(Code::WrongRole, "only servers may send probes")),
     }
@@ -147,12 +158,44 @@ async fn probe_link(node: &Node, to: ServerId) -> ProbeOutcome {
     let Some(server) = node.membership.map().topology.servers.get(&to).cloned() else {
         return ProbeOutcome::Unknown;
     };
-    match timeout(LINK_WAIT, node.dataserver(to, &server.address)).await {
+    let outcome = match timeout(LINK_WAIT, node.dataserver(to, &server.address)).await {
         Ok(Ok(peer)) if peer.connection.revision() < Revision::V5 => ProbeOutcome::Unknown,
         Ok(Ok(peer)) => send_payload(&peer).await,
         Ok(Err(error)) => ProbeOutcome::Failed(error.text),
         Err(_) => ProbeOutcome::Failed(format!("cannot resolve {}", server.address)),
+    };
+    match outcome {
+        ProbeOutcome::Took(_) => node.broken_links.handle_success(to),
+        ProbeOutcome::Failed(_) => node.broken_links.handle_failure(to),
+        _ => {}
     }
+    outcome
+}
+
+/// The recent packet loss on the way to a dataserver, if the link is lossy.
+async fn lost_percentage(node: &Node, to: ServerId) -> Option<u8> {
+    let peer = (node.dial).connected(&PeerName::dataserver(node.cluster, to))?;
+    let estimate = || {
+        let path = peer.connection.stats().path;
+        let total = Packets {
+            sent: path.sent_packets,
+            lost: path.lost_packets,
+        };
+        let mut losses = lock(&node.probes.losses);
+        let estimate = losses.entry(to).or_default();
+        (estimate.handle_probe(total), estimate.needs_packets())
+    };
+    let (percentage, needs_packets) = estimate();
+    if !needs_packets {
+        return percentage;
+    }
+    let sent = || peer.connection.stats().path.sent_packets;
+    let goal = sent() + PACKETS_MIN;
+    let sending = async {
+        while sent() < goal && matches!(send_payload(&peer).await, ProbeOutcome::Took(_)) {}
+    };
+    let _elapsed = timeout(LINK_WAIT / 2, sending).await;
+    estimate().0
 }
 
 async fn send_payload(peer: &Peer) -> ProbeOutcome {
@@ -169,14 +212,9 @@ async fn send_payload(peer: &Peer) -> ProbeOutcome {
             let moved =
                 after.udp_tx.bytes + after.udp_rx.bytes - before.udp_tx.bytes - before.udp_rx.bytes;
             let payloads = (moved / PAYLOAD_LEN as u64).max(1) as u32;
-            let mut took = began
+            let took = began
                 .elapsed()
                 .saturating_sub(ROUND_TRIPS * after.path.min_rtt);
-            if 10 * (after.path.lost_packets - before.path.lost_packets)
-                > after.path.sent_packets - before.path.sent_packets
-            {
-                took = took.max(LOSSY_TIME_MIN);
-            }
             ProbeOutcome::Took(took / payloads)
         }
     }
