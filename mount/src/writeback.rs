@@ -224,7 +224,7 @@ impl MountState {
         if let Some(cache) = &self.writeback {
             for uid in tree.uninformed(audience) {
                 let cause = "an earlier process of this mount did not commit them".to_owned();
-                cache.inherit_loss(self.permissions.author(uid.0), cause);
+                cache.record_loss(self.permissions.author(uid.0), cause);
             }
         }
     }
@@ -236,7 +236,7 @@ impl MountState {
                 "the mount's process ended with unsynced writes to inode {}",
                 open.file.inode()
             );
-            cache.inherit_loss(self.permissions.author(open.opener), cause);
+            cache.record_loss(self.permissions.author(open.opener), cause);
         }
     }
 

@@ -97,7 +97,7 @@ impl WritebackCache {
     }
 
     /// Stops an author whose changes an earlier process has lost.
-    pub fn inherit_loss(&self, author: Author, cause: String) {
+    pub fn record_loss(&self, author: Author, cause: String) {
         let loss = Loss {
             author,
             cause,
