@@ -64,7 +64,7 @@
 //! | `client` | [`Client`]: connecting, the namespace, opening and publishing files, snapshot views, administration |
 //! | `file` | Open files: read-ahead, prefetch, write-back and locks |
 //! | `context` | The shared connection state, and the identity and view with which requests are sent |
-//! | `data` | Chunk IO: write pipelines, hedged reads, disk health and the disk cache |
+//! | `data` | Chunk IO: write pipelines, hedged reads, the cost of paths and the disk cache |
 //! | `meta` | The cluster map, and for each shard leader discovery, retries, the session and the metadata cache |
 //! | [`transport`] | The network interface and its QUIC implementation |
 //! | `config` | [`ClientFile`] and [`Options`] |

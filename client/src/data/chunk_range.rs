@@ -1,6 +1,6 @@
 //! The unit of a read from the dataservers.
 
-use super::load::reads::Ticket;
+use super::paths::read_queue::Ticket;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, PoolId};
 use quarry_common::token::Capability;

@@ -3,10 +3,10 @@
 
 use super::disk_cache::whole_blocks;
 use super::fragments::scheme_of;
-use super::load::reads::{Turn, Unit};
+use super::paths::read_queue::{Turn, Unit};
 use super::same_host::ChunkFile;
 use crate::data::chunk_range::ChunkRange;
-use crate::data::health::IoKind;
+use crate::data::paths::IoKind;
 use crate::data::{DataLink, peer_of};
 use crate::meta::map_cache::CachedMap;
 use crate::transport::stall_timeout::with_stall_timeout;
@@ -193,7 +193,7 @@ impl DataLink {
                 let done = done.and_then(|()| check_whole(range, &mut have));
                 match done {
                     Ok(()) => {
-                        self.health.handle_success(disk, IoKind::Read);
+                        self.handle_success(disk, IoKind::Read);
                         self.report_bad(range, &failed);
                         // Record the failures, so that the next read does not wait for these disks.
                         for (disk, error) in &failed {
@@ -273,7 +273,7 @@ impl DataLink {
             len: range.len,
             replicas,
         };
-        let (disk, turn) = self.read_load.turn(ticket, unit).await?;
+        let (disk, turn) = self.read_queue.turn(ticket, unit).await?;
         sources.sort_by_key(|source| source.disk != disk);
         Some(turn)
     }
@@ -330,8 +330,9 @@ impl DataLink {
         stall_timeout: Duration,
         mut handle_failure: impl FnMut(DiskId, Error),
     ) -> Option<(DiskId, Answer)> {
+        let hedge_after = self.paths().hedge_after();
         let late = tokio::time::sleep(
-            self.health.hedge_after() + range.ticket.map_or(Duration::ZERO, |_| UNIT_HEDGE_DELAY),
+            hedge_after + range.ticket.map_or(Duration::ZERO, |_| UNIT_HEDGE_DELAY),
         );
         let first = self.ask(range, have, &source, stall_timeout);
         tokio::pin!(first);
@@ -361,7 +362,7 @@ impl DataLink {
             outcome = &mut second => match settle(other.disk, outcome) {
                 Some(answer) => {
                     // Avoid the slow disk, or it would delay every read. It may be alive, so do not report it.
-                    self.health.handle_failure(source.disk, IoKind::Read, Instant::now());
+                    self.paths().handle_failure(source.disk, IoKind::Read, Instant::now());
                     self.recheck(source.disk);
                     Some(answer)
                 }
@@ -440,7 +441,7 @@ impl DataLink {
                 }
             }
         };
-        self.health
+        self.paths()
             .handle_answer(source.peer.server, asked_at.elapsed());
         Ok(answer)
     }
@@ -518,7 +519,8 @@ impl DataLink {
             let here = self.same_host.is_here(server, &self.host);
             // Short-circuit reads ignore the server's latency, so that all clients of a host cache the same replica.
             let is_direct = here && self.same_host.may_serve(range, peer.server, now);
-            let usual = self.health.usual(peer.server).filter(|_| !is_direct);
+            let cost = self.path_cost(map, disk, now);
+            let usual = cost.latency.filter(|_| !is_direct);
             // Compare latencies by powers of two, so that similar servers share the load by chunk ID.
             let speed = usual.map_or(0, |usual| {
                 (usual.as_micros() as u64 / 256)
@@ -528,7 +530,7 @@ impl DataLink {
             let share = (range.chunk.0 ^ u64::from(disk.0)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
             let rank = (
                 state == Some(MemberState::Filling),
-                self.health.is_avoided(disk, now),
+                cost.is_failing || cost.is_relayed,
                 // A holder may never have had the chunk.
                 state.is_none(),
                 !here,

@@ -5,7 +5,7 @@
 
 use super::fetch::{ROUNDS_OF_BAD, has_part, is_bad, stall_timeout_in, too_late};
 use crate::data::chunk_range::ChunkRange;
-use crate::data::health::IoKind;
+use crate::data::paths::IoKind;
 use crate::data::{DataLink, peer_of};
 use crate::transport::stall_timeout::with_stall_timeout;
 use crate::transport::{Peer, ReadStream};
@@ -163,7 +163,10 @@ impl GroupSource<'_> {
     fn is_avoided(&self, disk: DiskId) -> bool {
         let found = self.map.topology.disks.get(&disk);
         found.is_none_or(|found| found.state == DiskState::Out)
-            || self.link.health.is_avoided(disk, Instant::now())
+            || self
+                .link
+                .path_cost(self.map, disk, Instant::now())
+                .is_failing
     }
 
     /// Returns the disks to ask for a fragment, best first.
@@ -206,7 +209,7 @@ impl GroupSource<'_> {
                 tokio::time::timeout(timeout, transport.read_fragment(&peer, read, index)).await;
             let stream = opened.unwrap_or_else(|_| Err(too_late()))?;
             self.link
-                .health
+                .paths()
                 .handle_answer(peer.server, asked_at.elapsed());
             return self.receive(&peer, stream, index, offset, len).await;
         }
@@ -222,7 +225,7 @@ impl GroupSource<'_> {
             return Err(Error::malformed("unexpected reply from a dataserver"));
         };
         self.link
-            .health
+            .paths()
             .handle_answer(peer.server, asked_at.elapsed());
         check_range(
             (offset, len),
@@ -317,7 +320,7 @@ impl GroupSource<'_> {
     fn avoid(&self, index: FragmentIndex) -> Option<DiskId> {
         let disk = self.last_asked()[index.position()]?;
         self.link
-            .health
+            .paths()
             .handle_failure(disk, IoKind::Read, Instant::now());
         Some(disk)
     }
@@ -330,7 +333,7 @@ impl FragmentSource for GroupSource<'_> {
             self.last_asked()[index.position()] = Some(disk);
             let error = match self.fetch_from(disk, index, offset, len).await {
                 Ok(fetched) => {
-                    self.link.health.handle_success(disk, IoKind::Read);
+                    self.link.handle_success(disk, IoKind::Read);
                     return Ok(fetched);
                 }
                 Err(error) if matches!(error.code, Code::BadCapability | Code::NotSupported) => {
@@ -365,7 +368,7 @@ impl FragmentSource for GroupSource<'_> {
     }
 
     fn hedge_after(&self) -> Option<Duration> {
-        Some(self.link.health.hedge_after())
+        Some(self.link.paths().hedge_after())
     }
 
     fn handle_slow(&self, index: FragmentIndex) {

@@ -1,20 +1,19 @@
-//! The state that chunk readers and writers share (transport, cluster map and disk health), and the placement of new
+//! The state that chunk readers and writers share (transport, cluster map and the cost of paths), and the placement of new
 //! chunks.
 
 use crate::data::batch::Batches;
 use crate::data::disk_cache::DiskCache;
-use crate::data::health::{Health, IoKind};
-use crate::data::load::reads::ReadLoad;
-use crate::data::load::writes::{COST_MAX, WriteLoad};
+use crate::data::paths::read_queue::ReadQueue;
+use crate::data::paths::write_queue::{COST_MAX, WriteQueue};
+use crate::data::paths::{IoKind, PathCost, Paths};
 use crate::data::retry_window::RetryWindow;
-use crate::data::routes::Routes;
 use crate::data::same_host::SameHost;
 use crate::data::send_turns::{SendTurn, SendTurns};
 use crate::data::space_wait::SpaceWait;
 use crate::data::staging::StagingLimits;
 use crate::data::stripes::{self, STRIPE_LEN_MIN};
 use crate::data::trailer_cache::TrailerCache;
-use crate::data::trouble::REPORT_WITHIN;
+use crate::data::trouble::{REPORT_WITHIN, Reports};
 use crate::data::unacknowledged::Unacknowledged;
 use crate::meta::MetaLink;
 use crate::meta::map_cache::{CachedMap, Coverage, MapCache};
@@ -33,7 +32,7 @@ use quarry_common::wire::meta::faults::Trouble;
 use std::collections::HashMap;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
@@ -42,6 +41,13 @@ const OPEN_CHUNKS_MAX: usize = 32;
 
 /// Beyond this many users, the links of the idle ones are dropped.
 const USERS_KEPT: usize = 128;
+
+/// The penalties of a placement group: for too few members, for each full one, for a blamed part in every pipeline, and
+/// for each member that has failed lately. A write to a full disk cannot succeed, while one to a failing disk may.
+const UNWRITABLE_PENALTY: u32 = 1_000;
+const FULL_PENALTY: u32 = 100;
+const BLOCKED_PENALTY: u32 = 30;
+const FAILING_PENALTY: u32 = 10;
 
 /// Maximum number of full disks listed in a message.
 const FULL_NAMED: usize = 8;
@@ -72,7 +78,7 @@ pub struct DataLink {
     /// Names that user to the dataservers.
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) batches: Batches,
-    pub(super) read_load: ReadLoad,
+    pub(super) read_queue: ReadQueue,
     /// The links that [`DataLink::of_user`] has derived from this one.
     users: Mutex<HashMap<Uid, Arc<DataLink>>>,
 }
@@ -90,10 +96,10 @@ pub struct SharedLink {
     pub(crate) meta: Arc<MetaLink>,
     pub(crate) map: Arc<MapCache>,
     pub(crate) shards: Arc<Shards>,
-    pub(crate) health: Health,
-    pub(super) routes: Mutex<Routes>,
+    paths: Mutex<Paths>,
+    pub(super) reports: Mutex<Reports>,
     send_turns: SendTurns,
-    pub(super) write_load: WriteLoad,
+    pub(super) write_queue: WriteQueue,
     pub(super) stripe_memory: Arc<Semaphore>,
     pub(super) unacknowledged: Arc<Unacknowledged>,
     /// One permit per chunk that may stay open after a commit.
@@ -110,6 +116,21 @@ pub struct SharedLink {
     pub(crate) host: String,
     /// Whether chunks that are not small should have a replica on this host.
     pub(crate) prefers_own_host: AtomicBool,
+}
+
+impl SharedLink {
+    /// Locks the model of the paths.
+    pub(super) fn paths(&self) -> MutexGuard<'_, Paths> {
+        lock(&self.paths)
+    }
+
+    /// The cost of the path to a disk.
+    pub(super) fn path_cost(&self, map: &ClusterMap, disk: DiskId, now: Instant) -> PathCost {
+        let found = map.topology.disks.get(&disk);
+        found.map_or_else(PathCost::default, |found| {
+            self.paths().cost(disk, found.server, now)
+        })
+    }
 }
 
 /// A chunk id and the head of the pipeline to write it to.
@@ -155,10 +176,10 @@ impl DataLink {
             meta,
             map,
             shards,
-            health: Health::default(),
-            routes: Mutex::default(),
+            paths: Mutex::default(),
+            reports: Mutex::default(),
             send_turns: SendTurns::default(),
-            write_load: WriteLoad::default(),
+            write_queue: WriteQueue::default(),
             stripe_memory: stripes::memory(),
             unacknowledged: Unacknowledged::new(options.memory_max),
             open_chunks: Semaphore::new(OPEN_CHUNKS_MAX),
@@ -181,7 +202,7 @@ impl DataLink {
             shared,
             transport,
             users: Mutex::default(),
-            read_load: ReadLoad::default(),
+            read_queue: ReadQueue::default(),
         }
     }
 
@@ -203,7 +224,7 @@ impl DataLink {
             batches: self.batches.with_own_lanes(Arc::clone(&transport)),
             transport,
             users: Mutex::default(),
-            read_load: ReadLoad::default(),
+            read_queue: ReadQueue::default(),
         });
         users.insert(uid, Arc::clone(&link));
         link
@@ -227,7 +248,7 @@ impl DataLink {
     /// Records a successful write on all members of a pipeline.
     pub(crate) fn handle_written(&self, target: &Target) {
         for disk in &target.members {
-            self.health.handle_success(*disk, IoKind::Write);
+            self.handle_success(*disk, IoKind::Write);
         }
     }
 
@@ -235,11 +256,11 @@ impl DataLink {
     /// probes it and replaces it sooner than missed heartbeats would.
     pub(crate) fn handle_failure(&self, disk: DiskId, kind: IoKind, error: &Error) {
         let now = Instant::now();
-        self.health.handle_failure(disk, kind, now);
+        self.paths().handle_failure(disk, kind, now);
         let Ok(peer) = peer_of(&self.map.get(), disk) else {
             return;
         };
-        if is_silence(error) && self.health.handle_silence(peer.server, now) {
+        if is_silence(error) && lock(&self.reports).handle_silence(peer.server, now) {
             self.recheck(disk);
             let meta = Arc::clone(&self.meta);
             task::spawn(async move {
@@ -253,19 +274,14 @@ impl DataLink {
 
     /// Makes later pipelines avoid the link to a disk that did not reply to the member `from`, or else to this client.
     /// Any failure makes the leader probe.
-    pub(super) fn handle_link_failure(
-        &self,
-        head: Option<DiskId>,
-        (from, to): (Option<DiskId>, DiskId),
-        error: &Error,
-    ) {
+    pub(super) fn handle_link_failure(&self, from: Option<DiskId>, to: DiskId, error: &Error) {
         let map = self.map.get();
         let server = |disk| Some(map.disk(disk).ok()?.0.server);
         if let Some(to) =
             server(to).filter(|_| is_silence(error) || error.code == Code::Configuration)
         {
             let link = (from.and_then(server), to);
-            lock(&self.routes).handle_failure(head.and_then(server), link, Instant::now());
+            self.paths().handle_link_failure(link, Instant::now());
         }
         match from {
             None if is_silence(error) => self.report(Trouble::Unreachable, vec![to]),
@@ -276,7 +292,7 @@ impl DataLink {
 
     /// Makes later pipelines follow the order of the map.
     pub(super) fn handle_head_refused(&self) {
-        lock(&self.routes).handle_refusal(Instant::now());
+        self.paths().handle_head_refused(Instant::now());
     }
 
     /// Refreshes the cluster map after a server reported it outdated or a member failed. If the leader is unreachable,
@@ -310,8 +326,7 @@ impl DataLink {
         self.map.fetch_row(meta, (pool, chunk), deadline).await
     }
 
-    /// Returns the placement penalty of a chunk ID; 0 is best. Full members weigh more than failing ones, because a
-    /// write to a full disk cannot succeed.
+    /// Returns the placement penalty of a chunk ID; 0 is best.
     fn score(&self, map: &CachedMap, pool: PoolId, chunk: ChunkId, small: bool) -> u32 {
         let now = Instant::now();
         let Ok((_, row)) = map.locate(pool, chunk) else {
@@ -320,13 +335,17 @@ impl DataLink {
         let min_members = map
             .pool(pool)
             .map_or(1, |pool| pool.redundancy.min_members());
-        let mut score = if row.present() < min_members { 1_000 } else { 0 };
+        let mut score = if row.present() < min_members { UNWRITABLE_PENALTY } else { 0 };
         for disk in row.chain() {
-            score += if self.health.is_full(disk, now) { 100 } else { 0 };
-            score += if self.health.is_avoided(disk, now) { 10 } else { 0 };
+            let cost = self.path_cost(map, disk, now);
+            score += if cost.is_full { FULL_PENALTY } else { 0 };
+            score += if cost.is_failing { FAILING_PENALTY } else { 0 };
         }
-        if lock(&self.routes).is_blocked(|| servers_of(map, row.chain()), now) {
-            score += 30;
+        if self
+            .paths()
+            .is_blocked(|| servers_of(map, row.chain()), now)
+        {
+            score += BLOCKED_PENALTY;
         }
         if !small && self.prefers_own_host.load(Ordering::Relaxed) {
             let is_here = |disk| {
@@ -380,7 +399,7 @@ impl DataLink {
                 let Some((_, row)) = map.locate(pool, chunk).ok().filter(|_| is_long) else {
                     return 0;
                 };
-                let costs = costs.get_or_init(|| self.write_load.costs(&map.topology));
+                let costs = costs.get_or_init(|| self.write_queue.costs(&map.topology));
                 row.chain()
                     .filter_map(|disk| costs.get(&disk))
                     .sum::<u32>()
@@ -416,7 +435,7 @@ impl DataLink {
         }
         let mut members: Vec<DiskId> = row.chain().collect();
         if is_long {
-            self.write_load.handle_chosen(&map.topology, &members);
+            self.write_queue.handle_chosen(&map.topology, &members);
         }
         let head = self.choose_head(&map, &members, small)?;
         members.rotate_left(head);
@@ -446,11 +465,11 @@ impl DataLink {
             ring.push(peer.server);
             costs.push((
                 small && !self.transport.connected(&peer),
-                std::cmp::Reverse(self.write_load.forwarded(last)),
+                std::cmp::Reverse(self.write_queue.forwarded(last)),
                 rand::random::<u32>(),
             ));
         }
-        Ok(lock(&self.routes).head(&ring, Instant::now(), |at| costs[at]))
+        Ok(self.paths().head(&ring, Instant::now(), |at| costs[at]))
     }
 
     /// Returns whether every placement group of a pool has a disk that recently reported being full.
@@ -461,14 +480,17 @@ impl DataLink {
             return false;
         };
         let mut placed = rows.iter().filter(|row| row.present() > 0);
-        placed.all(|row| row.chain().any(|disk| self.health.is_full(disk, now)))
+        placed.all(|row| {
+            row.chain()
+                .any(|disk| self.path_cost(&map, disk, now).is_full)
+        })
     }
 
     /// Lists the disks that recently reported being full, for a message.
     pub fn full_disks(&self) -> String {
         let (map, now) = (self.map.get(), Instant::now());
         let disks = map.topology.disks.keys();
-        let full = disks.filter(|disk| self.health.is_full(**disk, now));
+        let full = disks.filter(|disk| self.path_cost(&map, **disk, now).is_full);
         let mut named: Vec<String> = full.map(|disk| format!("disk {disk}")).collect();
         let more = named.len().saturating_sub(FULL_NAMED);
         named.truncate(FULL_NAMED);

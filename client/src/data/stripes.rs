@@ -77,7 +77,7 @@ impl Stripes {
 
     /// Returns a stripe if the range should end here.
     pub fn cut(&mut self, link: &DataLink, range: &Candidate) -> Option<Stripe> {
-        let rates = link.write_load.rates();
+        let rates = link.write_queue.rates();
         let carried = rates.map_or(FIRST_RATE, |(_, single)| single) * range.age.as_secs_f64();
         let outruns = range.len as f64 > carried || range.unsent >= 2 * STRIPE_LEN_MIN;
         let len = stripe_len(rates);
@@ -113,7 +113,7 @@ impl Stripes {
             return;
         };
         let (pipelines, mut count) = (pipelines(link).unwrap_or(1), in_flight.subscribe());
-        while *count.borrow_and_update() >= width(pipelines, link.write_load.rates())
+        while *count.borrow_and_update() >= width(pipelines, link.write_queue.rates())
             && count.changed().await.is_ok()
         {}
     }

@@ -1,16 +1,18 @@
 //! Reports failed and stalled transfers to the leader, and applies the results of its probes.
 
 use super::link::{SharedLink, servers_of};
+use super::paths::IoKind;
 use super::{DataLink, Target, peer_of};
 use crate::transport::Transport;
 use quarry_common::error::{Code, Error};
-use quarry_common::ids::DiskId;
+use quarry_common::ids::{DiskId, ServerId};
 use quarry_common::sync::lock;
 use quarry_common::task;
 use quarry_common::wire::data::DataRequest;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::faults::{FaultsOp, FaultsReply, Trouble};
 use quarry_common::wire::meta::{AdminOp, MetaBody, MetaReply};
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -31,33 +33,55 @@ const REPORT_EVERY: Duration = Duration::from_millis(900);
 /// The timeout of a report and of a ping. A later report is useless.
 pub(super) const REPORT_WITHIN: Duration = Duration::from_secs(2);
 
-/// A dataserver that did not answer is pinged a few times at this interval, because transfers now avoid it.
+/// A dataserver that did not answer is pinged a few times at this interval, because transfers now avoid it. The pings
+/// go on for as long as they need a relay.
 const RECHECK_EVERY: Duration = Duration::from_secs(5);
 const RECHECKS: usize = 4;
+
+/// Limits the reports to the leader.
+#[derive(Default)]
+pub(super) struct Reports {
+    sent_at: HashMap<(Trouble, Option<ServerId>), Instant>,
+    /// The dataservers that are being pinged in the background.
+    rechecked: HashSet<ServerId>,
+}
+
+impl Reports {
+    fn is_due(&mut self, trouble: Trouble, server: Option<ServerId>, now: Instant) -> bool {
+        let sent_at = self.sent_at.get(&(trouble, server));
+        let is_due = sent_at.is_none_or(|at| now >= *at + REPORT_EVERY);
+        if is_due {
+            self.sent_at.insert((trouble, server), now);
+        }
+        is_due
+    }
+
+    /// Records that a dataserver did not reply, and returns whether to report it.
+    pub fn handle_silence(&mut self, server: ServerId, now: Instant) -> bool {
+        self.is_due(Trouble::Failed, Some(server), now)
+    }
+}
 
 impl SharedLink {
     /// Reports trouble with these disks in the background, unless such a report has just been sent. The reply also
     /// announces a new map.
     pub(super) fn report(self: &Arc<Self>, trouble: Trouble, disks: Vec<DiskId>) {
         let (link, now) = (Arc::clone(self), Instant::now());
-        if !self
-            .health
-            .is_report_due((trouble, None), REPORT_EVERY, now)
-        {
+        if !lock(&self.reports).is_due(trouble, None, now) {
             return;
         }
         task::spawn(async move {
             let body = MetaBody::Admin(AdminOp::Faults(FaultsOp::Report(trouble, disks)));
             match link.meta.call(None, body, now + REPORT_WITHIN).await {
                 Ok(MetaReply::Admin(AdminReply::Faults(FaultsReply::Avoid(parts)))) => {
-                    lock(&link.routes).handle_advice(&parts, Instant::now())
+                    link.paths().handle_advice(&parts, Instant::now())
                 }
                 other => tracing::debug!("cannot report trouble with dataservers: {other:?}"),
             }
         });
     }
 
-    /// Pings the server of a disk in the background, and reports it for as long as it does not answer this client.
+    /// Pings the server of a disk in the background, and reports it for as long as it does not answer this client directly.
     pub(super) fn recheck(self: &Arc<Self>, transport: &Arc<dyn Transport>, disk: DiskId) {
         let Some(peer) = peer_of(&self.map.get(), disk)
             .ok()
@@ -65,25 +89,34 @@ impl SharedLink {
         else {
             return;
         };
-        let key = (Trouble::Unreachable, Some(peer.server));
-        if !self
-            .health
-            .is_report_due(key, RECHECK_EVERY * RECHECKS as u32, Instant::now())
-        {
+        if !lock(&self.reports).rechecked.insert(peer.server) {
             return;
         }
-
-        let (link, transport) = (Arc::downgrade(self), Arc::downgrade(transport));
+        let link = Arc::downgrade(self);
+        let transport = Arc::downgrade(transport);
         task::spawn(async move {
-            for _ in 0..RECHECKS {
+            for round in 1.. {
                 sleep(RECHECK_EVERY).await;
-                transport
-                    .upgrade()?
+                let Some(transport) = transport.upgrade() else {
+                    break;
+                };
+                let answer = transport
                     .data(&peer, &DataRequest::Ping, REPORT_WITHIN)
-                    .await
-                    .err()?;
-                link.upgrade()?.report(Trouble::Unreachable, vec![disk]);
+                    .await;
+                let is_relayed = transport.is_relayed(peer.server);
+                let link = link.upgrade()?;
+                link.paths().set_relayed(peer.server, is_relayed);
+                if answer.is_ok() && !is_relayed {
+                    break;
+                }
+                link.report(Trouble::Unreachable, vec![disk]);
+                if !is_relayed && round >= RECHECKS {
+                    break;
+                }
             }
+            let link = link.upgrade()?;
+            link.paths().set_relayed(peer.server, false);
+            lock(&link.reports).rechecked.remove(&peer.server);
             Some(())
         });
     }
@@ -100,6 +133,21 @@ impl DataLink {
     /// See [`SharedLink::recheck`].
     pub(super) fn recheck(&self, disk: DiskId) {
         self.shared.recheck(&self.transport, disk);
+    }
+
+    /// Records that a transfer has succeeded. If it took a relay, the broken link is reported, and avoided from then on.
+    pub(super) fn handle_success(&self, disk: DiskId, kind: IoKind) {
+        self.paths().handle_success(disk, kind);
+        let server = self
+            .map
+            .get()
+            .topology
+            .disks
+            .get(&disk)
+            .map(|disk| disk.server);
+        if server.is_some_and(|server| self.transport.is_relayed(server)) {
+            self.recheck(disk);
+        }
     }
 
     /// Completes when a write should start again at another head, because the path to this one is slow. `is_busy` says
@@ -120,7 +168,9 @@ impl DataLink {
             let pipeline = servers_of(&self.map.get(), target.members.iter().copied());
             if SLOW_RATES.contains(&(moved / window.as_secs()))
                 && self.transport.chooses_heads()
-                && lock(&self.routes).handle_slow_head(&pipeline, began, Instant::now())
+                && self
+                    .paths()
+                    .handle_slow_head(&pipeline, began, Instant::now())
             {
                 return;
             }
@@ -145,7 +195,8 @@ impl DataLink {
             let map = self.map.get();
             let row = map.locate(target.chunk.pool, target.chunk.chunk);
             if row.is_ok_and(|(_, row)| row.epoch > target.pg_epoch)
-                || lock(&self.routes)
+                || self
+                    .paths()
                     .is_blamed_since(&servers_of(&map, target.members.iter().copied()), began)
             {
                 return Error::new(
@@ -155,5 +206,20 @@ impl DataLink {
             }
             self.report(Trouble::Stalled, target.members.clone());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unresponsive_server_is_reported_once_a_second() {
+        let mut reports = Reports::default();
+        let start = Instant::now();
+        assert!(reports.handle_silence(ServerId(1), start));
+        assert!(!reports.handle_silence(ServerId(1), start + REPORT_EVERY / 2));
+        assert!(reports.handle_silence(ServerId(2), start));
+        assert!(reports.handle_silence(ServerId(1), start + REPORT_EVERY));
     }
 }

@@ -11,7 +11,7 @@ use super::sequence::Sequence;
 use super::sequential::{LONG_LEN_MIN, UNIT_LEN};
 use crate::data::budget::MemoryPermit;
 use crate::data::chunk_range::ChunkRange;
-use crate::data::load::reads::Ticket;
+use crate::data::paths::read_queue::Ticket;
 use bytes::Bytes;
 use quarry_common::error::Result;
 use quarry_common::sync::lock;

@@ -7,7 +7,7 @@ use super::read_window::{ReadWindow, WINDOW_LEN};
 use super::reader::{Loaded, Reader};
 use super::source::Piece;
 use crate::data::fragments::scheme_of;
-use crate::data::load::reads::Ticket;
+use crate::data::paths::read_queue::Ticket;
 use bytes::{Bytes, BytesMut};
 use quarry_common::erasure::Scheme;
 use quarry_common::error::{Code, Error, Result};

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::erasure::FragmentIndex;
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::{ShardId, Uid};
+use quarry_common::ids::{ServerId, ShardId, Uid};
 use quarry_common::map::Topology;
 use quarry_common::net::Endpoint;
 use quarry_common::wire::Revision;
@@ -89,6 +89,12 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Returns the number of bytes sent to and received from a dataserver, including retransmissions.
     fn moved(&self, to: &Peer) -> u64;
+
+    /// Whether the connection to a dataserver runs through another server.
+    #[doc(hidden)]
+    fn is_relayed(&self, _server: ServerId) -> bool {
+        false
+    }
 
     /// Describes the established connection to a dataserver. A transport that returns `None` is sent no batches.
     fn link_info(&self, _to: &Peer) -> Option<LinkInfo> {

@@ -14,7 +14,7 @@ use quarry_common::codec;
 use quarry_common::erasure::FragmentIndex;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::identity::{Identity, PeerName, Role};
-use quarry_common::ids::{ClusterId, ShardId, Uid};
+use quarry_common::ids::{ClusterId, ServerId, ShardId, Uid};
 use quarry_common::limits::INVALIDATION_PING_INTERVAL;
 use quarry_common::map::Topology;
 use quarry_common::net::{self, BulkReader, BulkWriter, Dial, Endpoint, MetaCall, StreamType};
@@ -73,7 +73,7 @@ impl Quic {
     /// Like [`Quic::new`], with the socket and the identity of an existing endpoint.
     #[doc(hidden)]
     pub fn on_endpoint(file: &ClientFile, endpoint: Endpoint) -> Result<Quic> {
-        let dial = Dial::new(endpoint.offering(Revision::LATEST));
+        let dial = Dial::with_relays(endpoint.offering(Revision::LATEST));
         for server in &file.metaservers {
             dial.preresolve(&server.address);
         }
@@ -279,6 +279,13 @@ impl Transport for Quic {
         self.cached(Role::Dataserver, to).is_some()
     }
 
+    fn is_relayed(&self, server: ServerId) -> bool {
+        let peer = self
+            .dial
+            .connected(&PeerName::dataserver(self.cluster, server));
+        peer.is_some_and(|peer| peer.connection.is_relayed())
+    }
+
     fn link_info(&self, to: &Peer) -> Option<super::LinkInfo> {
         let connection = self.cached(Role::Dataserver, to)?.connection;
         Some(super::LinkInfo {
@@ -389,9 +396,12 @@ const SILENT_AFTER: Duration = Duration::from_millis(100);
 impl PushSource for Pushes {
     fn next(&mut self) -> Pending<'_, Push> {
         Box::pin(async {
-            let address = self.peer.connection.remote_address();
+            let address = self.peer.connection.direct_address();
             let reading = self.reader.read_message("an invalidation");
             let stopped = async {
+                let Some(address) = address else {
+                    return std::future::pending().await;
+                };
                 tokio::time::sleep(INVALIDATION_PING_INTERVAL).await;
                 // A quiet client skips pings. This fails only if the stream is being closed.
                 drop(self.pinged.wait_for(|ping| *ping > self.answered).await);

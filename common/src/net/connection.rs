@@ -1,6 +1,7 @@
 //! An authenticated connection to one peer, and the types of its streams.
 
 use super::process_limits::ProcessLimits;
+use super::relay::{Leg, Relay};
 use super::streams::hello::Hello;
 use crate::error::{Code, Error, Result};
 use crate::identity::{Credential, PeerName, tls};
@@ -14,7 +15,7 @@ use quinn::crypto::rustls::HandshakeData;
 use quinn::{ConnectionError, RecvStream, SendStream, VarInt};
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{Mutex, OwnedSemaphorePermit};
 use tokio::task::JoinSet;
@@ -126,11 +127,22 @@ struct Inner {
     origin: Option<Origin>,
     peer_process: Option<ProcessNumber>,
     revision: Revision,
+    route: Route,
+    /// Checks the path of the connection.
+    on_suspicion: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// Streams whose first byte is awaited. A queue, not protocol state: the lock is held while
     /// waiting for the next stream, so that each stream goes to one of several callers.
     arriving: Mutex<JoinSet<Option<Arrived>>>,
     /// Counts the connection among those with [large windows](super::distance).
     _large_windows: Option<OwnedSemaphorePermit>,
+}
+
+/// The way that a connection's datagrams take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Route {
+    Direct,
+    /// Through a tunnel that another server [relays](super::relay).
+    Relayed,
 }
 
 /// A reference that does not keep a connection open.
@@ -142,11 +154,13 @@ impl WeakConnection {
     }
 }
 
-type Arrived = (StreamType, SendStream, RecvStream);
+/// A stream that the peer has opened, with its first byte.
+type Arrived = (u8, SendStream, RecvStream);
 
 impl Connection {
     pub(super) fn new(
         quic: quinn::Connection,
+        route: Route,
         credential: Credential,
         hello: Option<Hello>,
         peer_process: Option<ProcessNumber>,
@@ -157,6 +171,8 @@ impl Connection {
             inner: Arc::new(Inner {
                 revision: negotiated_revision(&quic),
                 quic,
+                route,
+                on_suspicion: OnceLock::new(),
                 credential,
                 clock_ahead_ms: hello.as_ref().map(ahead),
                 limits: hello.as_ref().map(|hello| hello.limits),
@@ -222,7 +238,46 @@ impl Connection {
         self.inner.revision
     }
 
-    /// The peer's address.
+    /// Whether the connection runs through another server.
+    #[doc(hidden)]
+    pub fn is_relayed(&self) -> bool {
+        self.inner.route == Route::Relayed
+    }
+
+    /// The peer's address, unless the connection is relayed: a probe of that address would then prove nothing.
+    #[doc(hidden)]
+    pub fn direct_address(&self) -> Option<SocketAddr> {
+        (!self.is_relayed()).then(|| self.remote_address())
+    }
+
+    /// Whether the connection can be a leg of a tunnel. Tunnels do not nest.
+    pub(super) fn carries_tunnels(&self) -> bool {
+        self.revision() >= Revision::V6 && !self.is_relayed()
+    }
+
+    /// Sets the function that [`Connection::suspect`] calls.
+    pub(super) fn on_suspicion(&self, check: impl Fn() + Send + Sync + 'static) {
+        self.inner.on_suspicion.get_or_init(|| Box::new(check));
+    }
+
+    /// Reports that a reply is late, which may mean that the link is broken.
+    pub(super) fn suspect(&self) {
+        if let Some(check) = self.inner.on_suspicion.get() {
+            check();
+        }
+    }
+
+    /// Sends an empty stream, and waits until the peer acknowledges it or the connection ends. The peer must speak
+    /// revision 6. A count of acknowledgements would not do: a peer that receives nothing repeats its last one.
+    pub(super) async fn ping(&self) {
+        if let Ok((mut send, _recv)) = self.open_leg(Leg::ToRelay).await
+            && send.finish().is_ok()
+        {
+            drop(send.stopped().await);
+        }
+    }
+
+    /// The peer's address. If the connection is relayed, it is the one that the relay sees.
     pub fn remote_address(&self) -> SocketAddr {
         canonical(self.inner.quic.remote_address())
     }
@@ -241,11 +296,20 @@ impl Connection {
     /// # Errors
     /// `Disconnected`; `Overloaded`: for ten seconds the peer had as many streams open as it allows.
     pub async fn open(&self, kind: StreamType) -> Result<(SendStream, RecvStream)> {
-        self.open_boxed(kind).await
+        self.open_boxed(kind as u8, kind.priority()).await
+    }
+
+    /// Like [`Connection::open`], for a tunnel.
+    pub(super) async fn open_leg(&self, leg: Leg) -> Result<(SendStream, RecvStream)> {
+        self.open_boxed(leg as u8, 0).await
     }
 
     #[inline(never)]
-    fn open_boxed(&self, kind: StreamType) -> SyncFuture<'_, Result<(SendStream, RecvStream)>> {
+    fn open_boxed(
+        &self,
+        first_byte: u8,
+        priority: i32,
+    ) -> SyncFuture<'_, Result<(SendStream, RecvStream)>> {
         Box::pin(async move {
             let opened = tokio::time::timeout(OPEN_TIMEOUT, self.inner.quic.open_bi()).await;
             let (mut send, recv) = opened
@@ -268,9 +332,8 @@ impl Connection {
                     ),
                 )
             };
-            send.set_priority(kind.priority())
-                .map_err(|error| lost(&error))?;
-            send.write_all(&[kind as u8])
+            send.set_priority(priority).map_err(|error| lost(&error))?;
+            send.write_all(&[first_byte])
                 .await
                 .map_err(|error| lost(&error))?;
             Ok((send, recv))
@@ -285,6 +348,38 @@ impl Connection {
     /// # Errors
     /// `Disconnected`: the connection has ended.
     pub async fn accept(&self) -> Result<(StreamType, SendStream, RecvStream)> {
+        self.accept_with(None).await
+    }
+
+    /// Like [`Connection::accept`], but passes the streams of tunnels to `relay`.
+    #[doc(hidden)]
+    pub async fn accept_with(
+        &self,
+        relay: Option<&Arc<Relay>>,
+    ) -> Result<(StreamType, SendStream, RecvStream)> {
+        loop {
+            let (byte, mut send, mut recv) = self.next_stream().await?;
+            if let Some(kind) = StreamType::from_byte(byte) {
+                // Fails only for a stream that has ended: its reader and writer will see that.
+                let _ended = send.set_priority(kind.priority());
+                return Ok((kind, send, recv));
+            }
+            match (
+                Leg::from_byte(byte),
+                relay.filter(|_| self.carries_tunnels()),
+            ) {
+                (Some(leg), Some(relay)) => Arc::clone(relay).serve(self.clone(), leg, send, recv),
+                (Some(_), None) => refuse(&mut send, &mut recv, EndCode::NotAllowed),
+                (None, _) => {
+                    let peer = self.peer();
+                    tracing::warn!("refused a stream from {peer}: unknown stream type {byte}");
+                    refuse(&mut send, &mut recv, EndCode::UnknownStream);
+                }
+            }
+        }
+    }
+
+    async fn next_stream(&self) -> Result<Arrived> {
         let mut arriving = self.inner.arriving.lock().await;
         loop {
             tokio::select! {
@@ -451,19 +546,12 @@ async fn first_byte(peer: PeerName, mut send: SendStream, mut recv: RecvStream) 
             return None;
         }
     };
-    let Some(kind) = byte.and_then(StreamType::from_byte) else {
-        match byte {
-            Some(byte) => {
-                tracing::warn!("refused a stream from {peer}: unknown stream type {byte}")
-            }
-            None => tracing::warn!("refused a stream from {peer}: no stream type received"),
-        }
+    let Some(byte) = byte else {
+        tracing::warn!("refused a stream from {peer}: no stream type received");
         refuse(&mut send, &mut recv, EndCode::UnknownStream);
         return None;
     };
-    // Fails only for a stream that has ended: its reader and writer will see that.
-    let _ended = send.set_priority(kind.priority());
-    Some((kind, send, recv))
+    Some((byte, send, recv))
 }
 
 /// Aborts both directions of a stream with `code`. A direction that is already closed is ignored.

@@ -20,7 +20,6 @@ use crate::error::{Code, Error, Result};
 use crate::net::SyncFuture;
 use crate::sync::lock;
 use bytes::Bytes;
-use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex as WaitingMutex;
@@ -55,7 +54,7 @@ pub(super) const SILENT_AFTER: Duration = Duration::from_secs(3);
 /// This many datagrams within [`GONE_AFTER`] prove liveness. A link of 25 KB/s delivers them. A peer that receives
 /// nothing from us sends fewer: it retransmits two at a time with exponential backoff (on Ethernet after 27, 81, 189
 /// and 405 ms).
-const LIVENESS_DATAGRAMS: u64 = 12;
+pub(super) const LIVENESS_DATAGRAMS: u64 = 12;
 
 /// The interval between checks of the connection's round-trip estimate.
 const ROUND_TRIP_EVERY: Duration = Duration::from_millis(500);
@@ -214,7 +213,11 @@ impl Peer {
         Box::pin(async move {
             let probed = async {
                 sleep(PROBE_AFTER).await;
-                match who_listens(self.connection.remote_address(), PROBE_EVERY).await {
+                self.connection.suspect();
+                let Some(address) = self.connection.direct_address() else {
+                    return std::future::pending().await;
+                };
+                match who_listens(address, PROBE_EVERY).await {
                     Listener::Quic => {
                         *self.asking.answered_at() = Some(Instant::now());
                         None
@@ -281,7 +284,9 @@ impl Peer {
     #[inline(never)]
     fn answers_sooner<'a>(&'a self, estimate: Duration, ping: &'a Bytes) -> SyncFuture<'a, bool> {
         Box::pin(async move {
-            let address: SocketAddr = self.connection.remote_address();
+            let Some(address) = self.connection.direct_address() else {
+                return false;
+            };
             let answer = timeout(estimate / 4, who_listens(address, estimate / 8)).await;
             if !matches!(answer, Ok(Listener::Quic)) {
                 return false;

@@ -3,7 +3,8 @@
 //!
 //! A connection carries nine types of stream ([`StreamType`]), identified by their first byte. Small
 //! requests share one long-lived stream ([`Requests`], [`serve`]), which measured 2.5 times as fast as one
-//! stream per request. Each chunk transfer has its own stream ([`BulkReader`], [`BulkWriter`]).
+//! stream per request. Each chunk transfer has its own stream ([`BulkReader`], [`BulkWriter`]). While a link is
+//! broken, a connection runs through another server.
 
 mod admission;
 mod connect;
@@ -13,6 +14,7 @@ mod endpoint;
 mod liveness;
 mod process_limits;
 mod profile;
+mod relay;
 mod reset_key;
 mod socket;
 mod streams;
@@ -31,6 +33,7 @@ pub use endpoint::{CONNECT_TIMEOUT, Endpoint};
 pub use process_limits::ProcessLimits;
 pub use profile::{BUFFER_LEN, LinkProfile};
 pub use quinn::{RecvStream, SendStream};
+pub use relay::Relay;
 pub use streams::bulk::{BulkReader, BulkWriter, refuse_stream};
 pub use streams::meta_call::MetaCall;
 pub use streams::request::Requests;

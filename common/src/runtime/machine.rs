@@ -2,8 +2,10 @@
 
 use super::memory;
 use crate::wire::origin::host_name;
+use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::OnceLock;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -13,7 +15,7 @@ static CURRENT: OnceLock<Machine> = OnceLock::new();
 /// has its own, so neither would do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MachineId {
-    /// A hash of the kernel's boot id, which is random and common to all its containers.
+    /// A hash that is common to all containers of one running kernel.
     pub kernel: u64,
     /// The network namespace.
     pub network: u64,
@@ -24,12 +26,44 @@ impl MachineId {
     pub fn current() -> MachineId {
         // Read once: later the process may be out of file descriptors.
         static BOOT: OnceLock<Vec<u8>> = OnceLock::new();
-        let read = || {
-            std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_else(|_| host_name().into())
-        };
+        let read = || boot_identity().unwrap_or_else(|| host_name().into());
         MachineId {
             kernel: xxh3_64(BOOT.get_or_init(read)),
             network: std::fs::metadata("/proc/self/ns/net").map_or(0, |namespace| namespace.ino()),
+        }
+    }
+}
+
+/// The kernel's boot id. LXC and systemd-nspawn mount a random one over it, and the moment of the boot then takes its place.
+fn boot_identity() -> Option<Vec<u8>> {
+    let path = Path::new("/proc/sys/kernel/random/boot_id");
+    let device = |path: &Path| Some(std::fs::metadata(path).ok()?.dev());
+    if device(path)? == device(path.parent()?)? {
+        return std::fs::read(path).ok();
+    }
+    let offsets = std::fs::read_to_string("/proc/self/timens_offsets").unwrap_or_default();
+    Some(boot_moment(&offsets).to_le_bytes().into())
+}
+
+/// The wall clock minus the kernel's monotonic clock, in nanoseconds. Only a step of the wall clock or a suspension
+/// changes it. `offsets` are those of this process's time namespace.
+fn boot_moment(offsets: &str) -> i128 {
+    const NANOS_PER_SECOND: i128 = 1_000_000_000;
+    let read = |clock| {
+        let time = clock_gettime(clock);
+        i128::from(time.tv_sec) * NANOS_PER_SECOND + i128::from(time.tv_nsec)
+    };
+    let offset = offsets.lines().find_map(|line| {
+        let mut fields = line.strip_prefix("monotonic")?.split_whitespace();
+        let mut next = || fields.next()?.parse::<i128>().ok();
+        Some(next()? * NANOS_PER_SECOND + next()?)
+    });
+    // The coarse clocks advance together, once per tick. Within a tick their difference is exact.
+    loop {
+        let monotonic = read(ClockId::MonotonicCoarse);
+        let wall = read(ClockId::RealtimeCoarse);
+        if read(ClockId::MonotonicCoarse) == monotonic {
+            return wall - (monotonic - offset.unwrap_or(0));
         }
     }
 }
@@ -90,6 +124,14 @@ impl Machine {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_moment_of_the_boot_is_the_same_at_any_time_and_in_any_time_namespace() {
+        let first = boot_moment("");
+        std::thread::sleep(std::time::Duration::from_millis(30));
+        assert_eq!(boot_moment("monotonic 0 0\nboottime 7 0\n"), first);
+        assert_eq!(boot_moment("monotonic  -2  5\n"), first - 1_999_999_995);
+    }
 
     #[test]
     fn limits_grow_only_with_both_cores_and_memory() {

@@ -9,12 +9,15 @@ pub(super) fn limit() -> u64 {
     let machine = rustix::system::sysinfo();
     let installed = u128::from(machine.totalram) * u128::from(machine.mem_unit);
     let installed = u64::try_from(installed).unwrap_or(u64::MAX);
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let limits = [
-        cgroup_limit(Path::new("/sys/fs/cgroup"), &groups),
-        requested(),
-    ];
+    let limits = [enforced_limit(), requested()];
     limits.into_iter().flatten().fold(installed, u64::min)
+}
+
+/// The memory limit of the process's cgroup, in bytes.
+#[doc(hidden)]
+pub fn enforced_limit() -> Option<u64> {
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    cgroup_limit(Path::new("/sys/fs/cgroup"), &groups)
 }
 
 /// The memory that a scheduler has reserved without enforcing it. Kubernetes passes 0 for a pod without a request.

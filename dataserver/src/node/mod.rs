@@ -122,8 +122,6 @@ pub struct Node {
     pub workers: quarry_common::worker::Workers,
     /// The leader's probes.
     pub(crate) probes: crate::probe::Probes,
-    /// The links that the pipelines from this server avoid.
-    pub(crate) broken_links: crate::pipeline::order::BrokenLinks,
     /// Counts requests and data.
     pub(crate) metrics: crate::metrics::Metrics,
     bulk_clients: Mutex<bulk_clients::BulkClients>,
@@ -163,7 +161,6 @@ impl Node {
             workers: Default::default(),
             metrics: Default::default(),
             probes: Default::default(),
-            broken_links: Default::default(),
             tally: RepairStats::default(),
             doomed: PendingDeletes::default(),
             suspects: VerifyQueue::default(),
@@ -242,19 +239,11 @@ impl Node {
 
 /// Like [`Node::call`], on an established connection.
 pub(crate) async fn call_peer(peer: &Peer, request: &impl serde::Serialize) -> Result<DataReply> {
-    ask_peer(peer, request).await?
-}
-
-/// Like [`call_peer`]. The outer error means that no valid reply arrived.
-pub(crate) async fn ask_peer(
-    peer: &Peer,
-    request: &impl serde::Serialize,
-) -> Result<Result<DataReply>> {
     let asked = peer
         .requests
         .call(codec::encode(request).into(), SMALL_WRITE_WAIT);
     let answer = peer.while_alive(DataRequest::ping(), asked).await?;
-    codec::decode::<Result<DataReply, Error>>("a dataserver's reply", &answer)
+    codec::decode::<Result<DataReply, Error>>("a dataserver's reply", &answer)?
 }
 
 /// Unix time in seconds, for checking the expiry of capabilities.

@@ -1,15 +1,12 @@
 //! Decides whether to accept a write, and finds the next hop.
 
 use super::core::HopPosition;
-use super::order::Order;
 use crate::disk::Disk;
 use crate::node::Node;
 use crate::node::caller::Caller;
-use quarry_common::identity::PeerName;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId, ServerId};
 use quarry_common::map::{ClusterMap, Row};
 use quarry_common::token::{Access, CertificateHash};
-use quarry_common::wire::Revision;
 use quarry_common::wire::data::WriteTarget;
 use quarry_common::{Code, Error, Result};
 
@@ -59,24 +56,24 @@ pub async fn admit(
     target: &WriteTarget,
     capacity: u32,
 ) -> Result<Admitted> {
-    match admit_in_order(node, caller, None, target, capacity).await? {
+    match admit_rotated(node, caller, None, target, capacity).await? {
         (admitted, None) => Ok(admitted),
-        (_, Some(order)) => Err(Error::new(
+        (_, Some(disk)) => Err(Error::new(
             Code::NotMember,
-            format!("disk {} is not the first member", order.head),
+            format!("disk {disk} is not the first member"),
         )),
     }
 }
 
-/// Like [`admit`], for a pipeline in any order. `order` is the one that a forwarded write names. Also returns
-/// the order to name to the next hop.
-pub(super) async fn admit_in_order(
+/// Like [`admit`], for a pipeline that starts at any member. `head` is the one that a forwarded write names. Also returns
+/// the head to name to the next hop.
+pub(super) async fn admit_rotated(
     node: &Node,
     caller: Caller,
-    order: Option<Order>,
+    head: Option<DiskId>,
     target: &WriteTarget,
     capacity: u32,
-) -> Result<(Admitted, Option<Order>)> {
+) -> Result<(Admitted, Option<DiskId>)> {
     let (pool, chunk) = (target.pool, target.chunk);
     let client = caller.client(target.on_behalf_of);
     let key = |number| node.membership.capability_key(number);
@@ -87,12 +84,12 @@ pub(super) async fn admit_in_order(
     node.membership.check_lease()?;
     let map = node.membership.map_of(pool, chunk, target.pg_epoch).await?;
     let row = writable_row(&map, (pool, chunk), target.pg_epoch, capacity)?;
-    let order = match caller {
-        Caller::Dataserver(..) => order,
-        Caller::Client(_) | Caller::Metaserver(_) => Some(order_from(node, &map, row, target.disk)),
+    let head = match caller {
+        Caller::Dataserver(..) => head,
+        Caller::Client(_) | Caller::Metaserver(_) => Some(target.disk),
     };
-    let order = order.filter(|order| order.is_backward || row.chain().next() != Some(order.head));
-    let after = after(&map, row, order, target.disk, caller)?;
+    let head = head.filter(|head| row.chain().next() != Some(*head));
+    let after = after(&map, row, head, target.disk, caller)?;
     let next = after.first().map(|next| find(&map, *next)).transpose()?;
     let epoch: Epoch = row.epoch;
     let place = HopPosition {
@@ -110,28 +107,8 @@ pub(super) async fn admit_in_order(
             client,
             next,
         },
-        order,
-    ))
-}
-
-/// Chooses the direction of a pipeline that starts at a disk of this server. It goes backward only to avoid a broken link,
-/// and not to a dataserver of an earlier release.
-fn order_from(node: &Node, map: &ClusterMap, row: &Row, head: DiskId) -> Order {
-    let mut order = Order {
         head,
-        is_backward: false,
-    };
-    let mut members: Vec<DiskId> = row.chain().collect();
-    order.apply(&mut members);
-    let server = |disk: &DiskId| Some(map.disk(*disk).ok()?.0.server);
-    if let [_, after, .., before] = &members[..]
-        && let Some((before, after)) = server(before).zip(server(after))
-        && node.broken_links.prefers(before, after)
-    {
-        let peer = (node.dial).connected(&PeerName::dataserver(node.cluster, before));
-        order.is_backward = peer.is_none_or(|peer| peer.connection.revision() >= Revision::V6);
-    }
-    order
+    ))
 }
 
 /// Returns the chunk's row if a write of that epoch and size may go to its members.
@@ -181,12 +158,16 @@ fn check_members(map: &ClusterMap, pool: PoolId, row: &Row) -> Result<()> {
 fn after(
     map: &ClusterMap,
     row: &Row,
-    order: Option<Order>,
+    head: Option<DiskId>,
     disk: DiskId,
     caller: Caller,
 ) -> Result<Vec<DiskId>> {
     let mut chain: Vec<DiskId> = row.chain().collect();
-    order.inspect(|order| order.apply(&mut chain));
+    chain.rotate_left(
+        row.chain()
+            .position(|member| Some(member) == head)
+            .unwrap_or(0),
+    );
     let named: Vec<String> = chain.iter().map(DiskId::to_string).collect();
     let refuse = |what: &str| {
         Err(Error::new(

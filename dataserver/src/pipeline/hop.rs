@@ -7,7 +7,7 @@
 
 use super::admit::{self, Admitted, Next};
 use super::core::{AckPermit, Action, Core, SyncPoint};
-use super::order::{Forwarded, Order};
+use super::rotation::Forwarded;
 use crate::disk::{ChunkWriter, Disk};
 use crate::node::Node;
 use crate::node::caller::Caller;
@@ -65,14 +65,14 @@ pub async fn serve(
     reader: BulkReader,
     writer: BulkWriter,
 ) {
-    serve_in_order(node, caller, None, header, reader, writer).await;
+    serve_rotated(node, caller, None, header, reader, writer).await;
 }
 
-/// Like [`serve`], with the order that a forwarded header names.
-pub(crate) async fn serve_in_order(
+/// Like [`serve`], with the head that a forwarded header names.
+pub(crate) async fn serve_rotated(
     node: &Node,
     caller: Caller,
-    order: Option<Order>,
+    head: Option<DiskId>,
     header: WriteChunk,
     reader: BulkReader,
     mut writer: BulkWriter,
@@ -92,7 +92,7 @@ pub(crate) async fn serve_in_order(
         Err(error) => return answer_failure(&mut writer, Some(disk), error).await,
     };
     let turn = node.queues.transfer(caller, disk, header.capacity);
-    match Hop::start(node, caller, order, &header).await {
+    match Hop::start(node, caller, head, &header).await {
         Ok(hop) => Box::pin(hop.run(node, turn, reader, writer)).await,
         Err((disk, error)) => answer_failure(&mut writer, Some(disk), error).await,
     }
@@ -132,23 +132,17 @@ impl Hop {
     async fn start(
         node: &Node,
         caller: Caller,
-        order: Option<Order>,
+        head: Option<DiskId>,
         header: &WriteChunk,
     ) -> Result<Hop, (DiskId, Error)> {
         let own = |error| (header.target.disk, error);
-        let (admitted, order) =
-            admit::admit_in_order(node, caller, order, &header.target, header.capacity)
+        let (admitted, head) =
+            admit::admit_rotated(node, caller, head, &header.target, header.capacity)
                 .await
                 .map_err(own)?;
         let next = match &admitted.next {
             Some(next) => {
-                let opened = open_next(node, &admitted, next, order, header).await;
-                if opened
-                    .as_ref()
-                    .is_err_and(|error| error.code != Code::NotMember)
-                {
-                    node.broken_links.handle_failure(next.server);
-                }
+                let opened = open_next(node, &admitted, next, head, header).await;
                 Some(opened.map_err(|error| (next.disk, error))?)
             }
             None => None,
@@ -221,7 +215,7 @@ async fn open_next(
     node: &Node,
     admitted: &Admitted,
     next: &Next,
-    order: Option<Order>,
+    head: Option<DiskId>,
     header: &WriteChunk,
 ) -> Result<Downstream> {
     let late = || {
@@ -239,7 +233,7 @@ async fn open_next(
         target: admitted.target_of(next, &header.target),
         capacity: header.capacity,
     };
-    let header = Forwarded::new(order, peer.connection.revision(), header)?;
+    let header = Forwarded::new(head, peer.connection.revision(), header)?;
     // The header waits for space in the send window, so a delay does not mean that the member is gone.
     let opening = async {
         let (send, recv) = peer.connection.open(StreamType::WriteChunk).await?;

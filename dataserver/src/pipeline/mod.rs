@@ -8,5 +8,5 @@ pub mod admit;
 pub mod batch;
 pub mod core;
 pub mod hop;
-pub(crate) mod order;
+pub(crate) mod rotation;
 pub mod small;

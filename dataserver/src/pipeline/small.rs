@@ -1,13 +1,13 @@
 //! Writes a chunk of at most 64 KiB with one request and one reply per member.
 
 use super::admit::{self, Admitted, Next};
-use super::order::{Forwarded, Order};
+use super::rotation::Forwarded;
 use crate::node::caller::Caller;
 use crate::node::io_limiter;
-use crate::node::{Node, ask_peer};
+use crate::node::{Node, call_peer};
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
-use quarry_common::ids::ChunkId;
+use quarry_common::ids::{ChunkId, DiskId};
 use quarry_common::limits::SMALL_CHUNK_LEN_MAX;
 use quarry_common::token::MemberMac;
 use quarry_common::token::receipt::Durable;
@@ -27,14 +27,14 @@ pub async fn write(
     data: Bytes,
     crc: Crc,
 ) -> Result<Vec<MemberMac>> {
-    write_in_order(node, caller, None, target, data, crc).await
+    write_rotated(node, caller, None, target, data, crc).await
 }
 
-/// Like [`write()`], with the order that a forwarded request names.
-pub(crate) async fn write_in_order(
+/// Like [`write()`], with the head that a forwarded request names.
+pub(crate) async fn write_rotated(
     node: &Node,
     caller: Caller,
-    order: Option<Order>,
+    head: Option<DiskId>,
     target: WriteTarget,
     data: Bytes,
     crc: Crc,
@@ -51,7 +51,7 @@ pub(crate) async fn write_in_order(
         .queues
         .small_write(caller, target.disk, data.len())
         .await?;
-    let (admitted, order) = admit::admit_in_order(node, caller, order, &target, len).await?;
+    let (admitted, head) = admit::admit_rotated(node, caller, head, &target, len).await?;
     node.pace.note_client();
     let _busy = node.budgets.request(target.disk);
     let place = &admitted.place;
@@ -60,7 +60,7 @@ pub(crate) async fn write_in_order(
     let write = io_limiter::wait_for(place.disk, write);
     let (written, passed_on) = tokio::join!(
         write,
-        pass_on(node, &admitted, order, &target, data.clone(), crc)
+        pass_on(node, &admitted, head, &target, data.clone(), crc)
     );
     written.map_err(|error| error.context(format_args!("disk {}", place.disk)))?;
     node.metrics.written_bytes.add(len.into());
@@ -96,7 +96,7 @@ pub(super) fn check_crc(chunk: ChunkId, data: &[u8], crc: Crc) -> Result<()> {
 async fn pass_on(
     node: &Node,
     admitted: &Admitted,
-    order: Option<Order>,
+    head: Option<DiskId>,
     target: &WriteTarget,
     data: Bytes,
     crc: Crc,
@@ -114,14 +114,12 @@ async fn pass_on(
         crc,
     };
     let _timer = trace::phase(Phase::Replica);
-    let forwarding = async {
-        let peer = node.dataserver(next.server, &next.address).await;
-        let peer = peer.inspect_err(|_| node.broken_links.handle_failure(next.server))?;
-        let request = Forwarded::new(order, peer.connection.revision(), request)?;
-        let answer = ask_peer(&peer, &request).await;
-        answer.inspect_err(|_| node.broken_links.handle_failure(next.server))?
-    };
-    let reply = forwarding.await.map_err(named)?;
+    let peer = node
+        .dataserver(next.server, &next.address)
+        .await
+        .map_err(named)?;
+    let request = Forwarded::new(head, peer.connection.revision(), request).map_err(named)?;
+    let reply = call_peer(&peer, &request).await.map_err(named)?;
     let after = admitted.place.after.iter().copied();
     match reply {
         DataReply::Written { macs } if macs.iter().map(|word| word.disk).eq(after) => Ok(macs),

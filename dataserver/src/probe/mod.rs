@@ -106,9 +106,13 @@ pub(crate) async fn answer(node: &Node, caller: Caller, probe: Probe) -> Result<
             Box::new(probe_server(node, caller, &capability).await),
         )),
         (Caller::Metaserver(_), Probe::Link(to)) => {
-            Ok(DataReply::ProbedLink(probe_link(node, to).await))
+            let outcome = match probe_link(node, to).await {
+                ProbeOutcome::Relayed => ProbeOutcome::Failed("no direct answer".to_owned()),
+                outcome => outcome,
+            };
+            Ok(DataReply::ProbedLink(outcome))
         }
-        (Caller::Metaserver(_), Probe::LinkWithLoss(to)) => {
+        (Caller::Metaserver(_), Probe::LinkInDetail(to)) => {
             let mut outcome = probe_link(node, to).await;
             if matches!(outcome, ProbeOutcome::Took(_)) {
                 outcome = lost_percentage(node, to)
@@ -158,18 +162,13 @@ async fn probe_link(node: &Node, to: ServerId) -> ProbeOutcome {
     let Some(server) = node.membership.map().topology.servers.get(&to).cloned() else {
         return ProbeOutcome::Unknown;
     };
-    let outcome = match timeout(LINK_WAIT, node.dataserver(to, &server.address)).await {
+    match timeout(LINK_WAIT, node.dataserver(to, &server.address)).await {
         Ok(Ok(peer)) if peer.connection.revision() < Revision::V5 => ProbeOutcome::Unknown,
+        Ok(Ok(peer)) if peer.connection.is_relayed() => ProbeOutcome::Relayed,
         Ok(Ok(peer)) => send_payload(&peer).await,
         Ok(Err(error)) => ProbeOutcome::Failed(error.text),
         Err(_) => ProbeOutcome::Failed(format!("cannot resolve {}", server.address)),
-    };
-    match outcome {
-        ProbeOutcome::Took(_) => node.broken_links.handle_success(to),
-        ProbeOutcome::Failed(_) => node.broken_links.handle_failure(to),
-        _ => {}
     }
-    outcome
 }
 
 /// The recent packet loss on the way to a dataserver, if the link is lossy.

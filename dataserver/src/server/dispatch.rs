@@ -6,7 +6,7 @@ use crate::node::Node;
 use crate::node::caller::Caller;
 use crate::node::overload::Requester;
 use crate::node::users::Shares;
-use crate::pipeline::{hop, order, small};
+use crate::pipeline::{hop, rotation, small};
 use crate::read;
 use crate::read::tcp::Issuer;
 use crate::repair;
@@ -15,7 +15,7 @@ use quarry_common::identity::Role;
 use quarry_common::ids::Uid;
 use quarry_common::limits::REQUESTS_IN_FLIGHT_MAX;
 use quarry_common::net::{
-    self, BulkReader, BulkWriter, Connection, RecvStream, SendStream, StreamType,
+    self, BulkReader, BulkWriter, Connection, RecvStream, Relay, SendStream, StreamType,
 };
 use quarry_common::token::receipt::Durable;
 use quarry_common::wire::data::batch::{Batch, BatchReply};
@@ -33,7 +33,12 @@ use tokio_util::task::TaskTracker;
 const HEADER_WAIT: Duration = Duration::from_secs(10);
 
 /// Serves one connection until it ends. Its streams run in `tasks`, so that shutdown can wait for them.
-pub async fn connection(node: Arc<Node>, connection: Connection, tasks: TaskTracker) {
+pub async fn connection(
+    node: Arc<Node>,
+    relay: Arc<Relay>,
+    connection: Connection,
+    tasks: TaskTracker,
+) {
     let hash = connection.peer_hash();
     let caller = match (connection.peer().role, connection.peer().server_id()) {
         (Role::Dataserver, Ok(server)) => Caller::Dataserver(hash, server),
@@ -47,7 +52,7 @@ pub async fn connection(node: Arc<Node>, connection: Connection, tasks: TaskTrac
     let shares = node.users.connect(connection.peer());
     let issuer = Issuer::new(connection.clone(), caller, shares.clone(), tasks.clone());
     loop {
-        let (kind, send, recv) = match connection.accept().await {
+        let (kind, send, recv) = match connection.accept_with(Some(&relay)).await {
             Ok(stream) => stream,
             Err(error) => {
                 tracing::debug!("{error}");
@@ -141,10 +146,10 @@ async fn answer(
             payload.len()
         )));
     }
-    let (order, payload) = order::split(payload);
+    let (head, payload) = rotation::split(payload);
     match codec::decode::<DataRequest>("a request", payload).inspect(trace::describe_data)? {
         DataRequest::WriteSmall { target, data, crc } => {
-            let macs = small::write_in_order(node, caller, order, target, data, crc).await?;
+            let macs = small::write_rotated(node, caller, head, target, data, crc).await?;
             Ok(DataReply::Written { macs })
         }
         DataRequest::Read(wanted) => read::small(node, caller, wanted).await,
@@ -246,16 +251,16 @@ async fn write_chunk(
 ) {
     let (mut reader, mut writer) = (BulkReader::new(recv), BulkWriter::new(send));
     let decoded = encoded_header(&mut reader).await.and_then(|(user, bytes)| {
-        let (order, bytes) = order::split(&bytes);
+        let (head, bytes) = rotation::split(&bytes);
         Ok((
             user,
-            order,
+            head,
             codec::decode::<WriteChunk>("a stream header", bytes)?,
         ))
     });
     match decoded {
-        Ok((user, order, header)) => {
-            let serving = hop::serve_in_order(node, caller, order, header, reader, writer);
+        Ok((user, head, header)) => {
+            let serving = hop::serve_rotated(node, caller, head, header, reader, writer);
             shares.requester(user).scope(serving).await;
         }
         Err(error) => {

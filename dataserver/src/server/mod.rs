@@ -28,8 +28,7 @@ use crate::server::slots::Slots;
 use crate::server::startup::{Directories, Opening};
 use quarry_common::identity::{Identity, PeerName, Role};
 use quarry_common::ids::{DiskId, Epoch, ProcessNumber, ServerId};
-use quarry_common::net::Dial;
-use quarry_common::net::Endpoint;
+use quarry_common::net::{Dial, Endpoint, Relay};
 use quarry_common::task;
 use quarry_common::wire::Revision;
 use quarry_common::wire::meta::recovery::Incarnation;
@@ -127,7 +126,7 @@ impl Dataserver {
         }
         let endpoint = Endpoint::server(identity, config.listen, may_connect)?;
         let address = endpoint.local_addr()?;
-        let dial = Dial::new(endpoint.offering(Revision::LATEST));
+        let dial = Dial::with_relays(endpoint.offering(Revision::LATEST));
         let (noted, saved) = read_hints(&config).await;
         // A configured address overrides a saved one.
         let known = noted.into_iter().chain(config.metaservers.iter().cloned());
@@ -330,13 +329,22 @@ fn may_connect(name: &PeerName, _hash: &[u8; 32]) -> bool {
 }
 
 async fn accept(node: Arc<Node>, endpoint: Endpoint, tasks: TaskTracker) {
+    let mapped = Arc::clone(&node);
+    let relay = Relay::new(node.dial.clone(), move || {
+        mapped.membership.map().topology.clone()
+    });
     while let Some(connection) = endpoint.accept().await {
         // A metaserver connects from the address at which it listens, which may be new.
         if connection.peer().role == Role::Metaserver {
             let address = connection.remote_address().to_string();
             node.dial.suggest(connection.peer(), &address);
         }
-        let served = dispatch::connection(Arc::clone(&node), connection, tasks.clone());
+        let served = dispatch::connection(
+            Arc::clone(&node),
+            Arc::clone(&relay),
+            connection,
+            tasks.clone(),
+        );
         tasks.spawn(served);
     }
 }

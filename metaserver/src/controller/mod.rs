@@ -32,6 +32,9 @@ pub(crate) use summary::MapSummary;
 use quarry_common::map::ClusterMap;
 use std::time::Duration;
 
+/// A disk or a link is slow if it takes this many times as long as the others.
+const SLOW_FACTOR: u32 = 10;
+
 /// How long the result of a pass over all disks is reused if no event outdates it: 50 ms per full hundred of disks, and
 /// at most 2 s.
 pub(crate) fn scan_interval(map: &ClusterMap) -> Duration {

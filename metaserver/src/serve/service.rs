@@ -152,7 +152,7 @@ impl ShardService {
             capability_key: RwLock::default(),
             loading: Mutex::default(),
             invalidations,
-            dial: Dial::new(endpoint.offering(Revision::LATEST)),
+            dial: Dial::with_relays(endpoint.offering(Revision::LATEST)),
             endpoint,
             pending_deletes: Default::default(),
             conversion_skipped: Mutex::default(),

@@ -20,6 +20,10 @@ pub trait ClientConnection {
     fn datagrams(&self) -> u64;
     /// The client's address.
     fn address(&self) -> SocketAddr;
+    /// Whether the client cannot be reached at that address, so that probes of it prove nothing.
+    fn is_relayed(&self) -> bool {
+        false
+    }
 }
 
 impl ClientConnection for Connection {
@@ -29,6 +33,10 @@ impl ClientConnection for Connection {
 
     fn address(&self) -> SocketAddr {
         self.remote_address()
+    }
+
+    fn is_relayed(&self) -> bool {
+        Connection::is_relayed(self)
     }
 }
 
@@ -111,7 +119,9 @@ impl<C: ClientConnection> ClientLiveness<C> {
     /// Returns the clients that have never been probed, with their addresses, and marks them as probed.
     pub fn unknown(&mut self) -> Vec<(SessionId, SocketAddr)> {
         let clients = self.0.iter_mut();
-        let unknown = clients.filter(|(_, client)| client.probe_state == ProbeState::Unknown);
+        let unknown = clients.filter(|(_, client)| {
+            client.probe_state == ProbeState::Unknown && !client.connection.is_relayed()
+        });
         let ask = |(session, client): (&SessionId, &mut Client<C>)| {
             client.probe_state = ProbeState::Credible;
             (*session, client.connection.address())
@@ -152,7 +162,10 @@ impl<C: ClientConnection> ClientLiveness<C> {
         let mut silent = Vec::new();
         for (session, client) in &self.0 {
             let is_silent = now.saturating_duration_since(client.heard_at) >= SILENT_AFTER;
-            if is_silent && !wrong.contains(&client.connection.address().ip()) {
+            if is_silent
+                && !client.connection.is_relayed()
+                && !wrong.contains(&client.connection.address().ip())
+            {
                 silent.push((*session, client.connection.address()));
             }
         }

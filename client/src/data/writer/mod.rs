@@ -329,8 +329,6 @@ struct Failure {
     disk: Option<DiskId>,
     /// The member that reported the failure. It may itself be the one that is disconnected.
     reporter: Option<DiskId>,
-    /// The first member of the pipeline.
-    head: Option<DiskId>,
     error: Error,
     /// How long the pipeline had been idle and healthy before the failure.
     idle: Duration,
@@ -344,7 +342,6 @@ impl Failure {
         Failure {
             disk,
             reporter: None,
-            head: None,
             error,
             idle: Duration::ZERO,
             is_rotated: false,
@@ -447,7 +444,7 @@ impl Runner {
             .link
             .target(self.shard, Some(capacity), deadline)
             .await?;
-        let pipeline = self.link.write_load.begin(&target.members);
+        let pipeline = self.link.write_queue.begin(&target.members);
         let header = WriteChunk {
             target: target.wire(),
             capacity,
@@ -495,7 +492,6 @@ impl Runner {
                 Ok(())
             }
             Err(mut failure) => {
-                failure.head = Some(target.disk);
                 failure.is_rotated = target.is_rotated;
                 failure.disk = if failure.is_our_silence() {
                     None

@@ -1,7 +1,7 @@
 //! The retry policy of a range writer.
 
 use super::Failure;
-use crate::data::health::IoKind;
+use crate::data::paths::IoKind;
 use crate::data::refusals::Refusals;
 use crate::data::{DataLink, space_wait};
 use quarry_common::error::{Code, Error, Kind, Result};
@@ -91,7 +91,6 @@ impl RetryPolicy {
         let Failure {
             disk,
             reporter,
-            head,
             error,
             is_rotated,
             ..
@@ -100,10 +99,7 @@ impl RetryPolicy {
             self.link.handle_head_refused();
             return Ok(());
         }
-        disk.inspect(|disk| {
-            self.link
-                .handle_link_failure(head, (reporter, *disk), &error)
-        });
+        disk.inspect(|disk| self.link.handle_link_failure(reporter, *disk, &error));
         self.count += 1;
         if error.code == Code::Overloaded {
             self.handle_congestion();
@@ -127,7 +123,7 @@ impl RetryPolicy {
         match error.kind() {
             Kind::NoSpace => {
                 if let Some(disk) = disk {
-                    self.link.health.handle_full(disk, now);
+                    self.link.paths().handle_full(disk, now);
                 }
                 self.full_count += 1;
                 let pool = self.link.written_pool(&self.link.map.get());
@@ -149,7 +145,7 @@ impl RetryPolicy {
                     // A new capability was refused too, so prefer other dataservers: this one's clock may be wrong.
                     Some(_) => {
                         disk.inspect(|disk| {
-                            self.link.health.handle_failure(*disk, IoKind::Write, now);
+                            self.link.paths().handle_failure(*disk, IoKind::Write, now);
                         });
                     }
                 }
@@ -168,7 +164,7 @@ impl RetryPolicy {
                 if error.code != Code::OldMap {
                     disk.inspect(|disk| self.link.handle_failure(*disk, IoKind::Write, &error));
                     reporter.inspect(|disk| {
-                        self.link.health.handle_failure(*disk, IoKind::Write, now);
+                        self.link.paths().handle_failure(*disk, IoKind::Write, now);
                     });
                 }
                 if let Some(refusal) = self.link.refresh().await {

@@ -49,7 +49,6 @@ pub(super) async fn write(
             // If no disk is named, suspect the head, but not of being full.
             let head = (error.kind() != Kind::NoSpace).then_some(target.disk);
             Err(Failure {
-                head: Some(target.disk),
                 is_rotated: target.is_rotated,
                 ..Failure::of(named.or(head), error).among(&target.members)
             })

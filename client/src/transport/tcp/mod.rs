@@ -101,6 +101,8 @@ impl Reads {
         wanted: ReadHeader,
     ) -> Result<ReadStream> {
         let read = match self.transport {
+            // A relay carries only QUIC.
+            _ if peer.connection.is_relayed() => None,
             ReadTransport::Auto => self.idle_or_later(&peer),
             ReadTransport::Quic => None,
             ReadTransport::Tcp => Some(self.idle_or_new(&peer).await?),

@@ -30,6 +30,19 @@ impl Dial {
         Peers::new(endpoint).into()
     }
 
+    /// Like [`Dial::new`], but a server whose link is broken is reached through another connected one. The caller that
+    /// meets the fault still gets an error.
+    #[doc(hidden)]
+    pub fn with_relays(endpoint: Endpoint) -> Dial {
+        Peers::with_relays(endpoint).into()
+    }
+
+    /// Whether a server answers a handshake through any other connected server. Cancel-safe.
+    #[doc(hidden)]
+    pub async fn reaches_through_relay(&self, name: &PeerName) -> bool {
+        Box::pin(self.peers.connect_relayed(name)).await.is_some()
+    }
+
     /// The endpoint that dials.
     pub fn endpoint(&self) -> &Endpoint {
         self.peers.endpoint()

@@ -5,5 +5,6 @@ pub(super) mod path_mtu;
 pub(super) mod peers;
 pub(super) mod probe;
 pub(super) mod race;
+pub(super) mod reroute;
 pub(super) mod resolver;
 pub(super) mod route;

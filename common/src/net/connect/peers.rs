@@ -1,6 +1,7 @@
 //! A cache of connections to peers, established on first use.
 
 use super::race::Race;
+use super::reroute::SUSPECT_AFTER;
 use super::resolver::Resolver;
 use crate::error::{Code, Error, Result};
 use crate::identity::{PeerName, Role};
@@ -11,12 +12,14 @@ use crate::net::liveness::Asking;
 use crate::net::streams::request::Requests;
 use crate::sync::lock;
 use crate::task;
+use crate::wire::Revision;
 use std::collections::HashMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 /// After a failure, callers get the same error for this long instead of a new attempt.
@@ -32,6 +35,9 @@ const SUGGESTED_AFTER: Duration = Duration::from_millis(500);
 
 /// The limit on the suggested addresses of one peer. The oldest is dropped.
 const SUGGESTED_MAX: usize = 8;
+
+/// The least interval between attempts to replace a relayed connection with a direct one.
+const DIRECT_RETRY_EVERY: Duration = Duration::from_secs(1);
 
 /// A peer that is connected. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -65,7 +71,21 @@ struct Inner {
     endpoint: Endpoint,
     resolver: Resolver,
     kind: Option<StreamType>,
+    /// Whether a server whose link is broken is [rerouted](super::reroute).
+    uses_relays: bool,
     slots: Mutex<HashMap<PeerName, Slot>>,
+}
+
+impl Inner {
+    fn new(endpoint: Endpoint, kind: Option<StreamType>, resolver: Resolver) -> Inner {
+        Inner {
+            endpoint,
+            resolver,
+            kind,
+            uses_relays: false,
+            slots: Mutex::default(),
+        }
+    }
 }
 
 /// The state of one peer.
@@ -79,6 +99,10 @@ struct Slot {
     suggested: Vec<String>,
     /// Whether no caller has asked for it since the last [`Peers::drop_unused`].
     is_unused: bool,
+    /// The task that looks for a relay.
+    rerouting: Option<JoinHandle<()>>,
+    /// When the peer was last dialled although it has a relayed connection.
+    retried_at: Option<Instant>,
 }
 
 impl Slot {
@@ -120,19 +144,22 @@ impl Peers {
         Peers::with(endpoint, Some(kind), Resolver::system())
     }
 
+    /// See [`Dial::with_relays`](crate::net::Dial::with_relays).
+    pub(in crate::net) fn with_relays(endpoint: Endpoint) -> Peers {
+        let inner = Arc::new(Inner {
+            uses_relays: true,
+            ..Inner::new(endpoint, None, Resolver::system())
+        });
+        Peers { inner }
+    }
+
     pub(in crate::net) fn with(
         endpoint: Endpoint,
         kind: Option<StreamType>,
         resolver: Resolver,
     ) -> Peers {
-        Peers {
-            inner: Arc::new(Inner {
-                endpoint,
-                resolver,
-                kind,
-                slots: Mutex::default(),
-            }),
-        }
+        let inner = Arc::new(Inner::new(endpoint, kind, resolver));
+        Peers { inner }
     }
 
     /// The endpoint that dials.
@@ -160,10 +187,23 @@ impl Peers {
 
     /// Like [`Peers::get`], for `host:port`. The first lookup of a name does not count against the one-second wait.
     pub(in crate::net) async fn get_at(&self, name: &PeerName, address: &str) -> Result<Peer> {
-        if let Some(peer) = self.for_use(name) {
-            return Ok(peer);
+        let Some(peer) = self.for_use(name) else {
+            return self.wait_for_attempt(name, address).await;
+        };
+        if peer.connection.is_relayed() && self.is_direct_retry_due(name) {
+            self.attempt_at(name, address);
         }
-        self.wait_for_attempt(name, address).await
+        Ok(peer)
+    }
+
+    fn is_direct_retry_due(&self, name: &PeerName) -> bool {
+        let mut slots = self.slots();
+        let retried_at = &mut slots.entry(name.clone()).or_default().retried_at;
+        let is_due = retried_at.is_none_or(|at| at.elapsed() >= DIRECT_RETRY_EVERY);
+        if is_due {
+            *retried_at = Some(Instant::now());
+        }
+        is_due
     }
 
     #[inline(never)]
@@ -238,9 +278,42 @@ impl Peers {
         suggested.truncate(SUGGESTED_MAX);
     }
 
-    /// Like [`Peers::attempt_at`], and falls back to the suggested addresses in the background.
+    /// The connections to the servers that may relay to `target`.
+    pub(super) fn relays_to(&self, target: &PeerName) -> Vec<Connection> {
+        let slots = self.slots();
+        let others = slots.iter().filter(|(name, _)| *name != target);
+        let connections = others.filter_map(|(_, slot)| Some(slot.connected()?.connection));
+        connections.filter(Connection::carries_tunnels).collect()
+    }
+
+    /// Starts to look for a relay, unless that is under way. It waits a moment for `attempt`, which may succeed.
+    fn start_rerouting(&self, name: &PeerName, address: &str, attempt: Option<Attempt>) {
+        let mut slots = self.slots();
+        let rerouting = &mut slots.entry(name.clone()).or_default().rerouting;
+        if rerouting.as_ref().is_some_and(|task| !task.is_finished()) {
+            return;
+        }
+        let (peers, name, address) = (self.clone(), name.clone(), address.to_owned());
+        *rerouting = Some(task::spawn(async move {
+            if let Some(mut attempt) = attempt {
+                // The channel closes when the attempt ends.
+                let ended = async { while attempt.changed().await.is_ok() {} };
+                let _late = tokio::time::timeout(SUSPECT_AFTER, ended).await;
+                let has_answered = matches!(&*attempt.borrow(), Progress::Failed(error, _) if error.code != Code::Unreachable);
+                if has_answered || peers.connected(&name).is_some() {
+                    return;
+                }
+            }
+            peers.reroute(&name, &address).await;
+        }));
+    }
+
+    /// Like [`Peers::attempt_at`], and falls back to the suggested addresses and to relays in the background.
     pub(in crate::net) fn attempt(&self, name: &PeerName, address: &str) -> Attempt {
         let attempt = self.attempt_at(name, address);
+        if self.inner.uses_relays {
+            self.start_rerouting(name, address, Some(attempt.clone()));
+        }
         let suggested = self.slots().get(name).map(|slot| slot.suggested.clone());
         let mut others = suggested.unwrap_or_default();
         others.retain(|other| other != address);
@@ -261,7 +334,7 @@ impl Peers {
     }
 
     /// Returns the current attempt to connect at `address`, and starts one if there is none.
-    fn attempt_at(&self, name: &PeerName, address: &str) -> Attempt {
+    pub(super) fn attempt_at(&self, name: &PeerName, address: &str) -> Attempt {
         let (progress, attempt) = watch::channel(Progress::Resolving);
         {
             let mut slots = self.slots();
@@ -293,11 +366,31 @@ impl Peers {
         progress.send_replace(Progress::Connecting);
         let preferred = self.last_address(name);
         let connection = race.connect(self.endpoint(), preferred).await?;
+        Ok(self.insert(connection, address))
+    }
+
+    /// Caches a new connection, unless the peer has one that is as good. Returns the cached peer.
+    pub(super) fn insert(&self, connection: Connection, address: &str) -> Peer {
+        let name = connection.peer().clone();
         let mut slots = self.slots();
         let slot = slots.entry(name.clone()).or_default();
-        // An attempt at another address may have finished first.
         if let Some(peer) = slot.connected() {
-            return Ok(peer);
+            if connection.is_relayed() || !peer.connection.is_relayed() {
+                return peer;
+            }
+            // Transfers of data may finish on the relayed connection. An invalidation stream must move with the requests.
+            if name.role == Role::Metaserver {
+                peer.connection.close("the direct link works again");
+            }
+        }
+        if self.inner.uses_relays && connection.revision() >= Revision::V6 {
+            let inner = Arc::downgrade(&self.inner);
+            let (name, address) = (name.clone(), address.to_owned());
+            connection.on_suspicion(move || {
+                if let Some(inner) = inner.upgrade() {
+                    Peers { inner }.start_rerouting(&name, &address, None);
+                }
+            });
         }
         let kind = self.inner.kind.unwrap_or(match name.role {
             Role::Metaserver => StreamType::MetaRequests,
@@ -309,7 +402,7 @@ impl Peers {
             connection,
             asking: Arc::default(),
         };
-        Ok(slot.peer.insert(peer).clone())
+        slot.peer.insert(peer).clone()
     }
 
     fn slots(&self) -> std::sync::MutexGuard<'_, HashMap<PeerName, Slot>> {

@@ -9,7 +9,7 @@ use crate::identity::{PeerName, Role};
 use crate::ids::ProcessNumber;
 use crate::machine::Machine;
 use crate::net::admission::Gate;
-use crate::net::connection::{Connection, EndCode, canonical, negotiated_revision};
+use crate::net::connection::{Connection, EndCode, Route, canonical, negotiated_revision};
 use crate::net::distance::{self, LargeWindows};
 use crate::net::profile::{Link, LinkProfile};
 use crate::net::socket::Sockets;
@@ -76,14 +76,13 @@ impl Acceptor {
     }
 
     /// Starts one task per socket.
-    pub(super) fn start(self, sockets: &Sockets) -> Vec<JoinHandle<()>> {
-        let acceptor = Arc::new(self);
+    pub(super) fn start(self: &Arc<Self>, sockets: &Sockets) -> Vec<JoinHandle<()>> {
         let start = |quic: &quinn::Endpoint| {
-            let (acceptor, quic, sockets) = (Arc::clone(&acceptor), quic.clone(), sockets.clone());
+            let (acceptor, quic, sockets) = (Arc::clone(self), quic.clone(), sockets.clone());
             task::spawn(async move {
                 while let Some(incoming) = quic.accept().await {
                     if sockets.open_connections() < CONNECTIONS_MAX {
-                        acceptor.begin_handshake(incoming)
+                        acceptor.begin_handshake(incoming, Route::Direct)
                     } else {
                         incoming.refuse()
                     }
@@ -93,7 +92,7 @@ impl Acceptor {
         sockets.all().iter().map(start).collect()
     }
 
-    fn begin_handshake(self: &Arc<Self>, incoming: Incoming) {
+    pub(super) fn begin_handshake(self: &Arc<Self>, incoming: Incoming, route: Route) {
         let permit = Arc::clone(&self.trusted).try_acquire_owned().ok();
         if permit.is_none() && !incoming.remote_address_validated() && incoming.may_retry() {
             if let Err(error) = incoming.retry() {
@@ -111,7 +110,7 @@ impl Acceptor {
         }
         let acceptor = Arc::clone(self);
         let task = task::spawn(async move {
-            let welcome = acceptor.welcome_in_turn(incoming, is_server);
+            let welcome = acceptor.welcome_in_turn(incoming, route, is_server);
             let result = tokio::time::timeout(CONNECT_TIMEOUT, welcome).await;
             drop(permit);
             match result {
@@ -128,8 +127,13 @@ impl Acceptor {
     }
 
     /// Runs a handshake. That of a client waits for a turn first.
-    async fn welcome_in_turn(&self, incoming: Incoming, is_server: bool) -> Result<Connection> {
-        let mut welcome = pin!(self.welcome(incoming));
+    async fn welcome_in_turn(
+        &self,
+        incoming: Incoming,
+        route: Route,
+        is_server: bool,
+    ) -> Result<Connection> {
+        let mut welcome = pin!(self.welcome(incoming, route));
         if !is_server {
             let _turn = self.turns.acquire().await;
             if let Ok(ended) = tokio::time::timeout(TURN, &mut welcome).await {
@@ -139,7 +143,7 @@ impl Acceptor {
         welcome.await
     }
 
-    async fn welcome(&self, incoming: Incoming) -> Result<Connection> {
+    async fn welcome(&self, incoming: Incoming, route: Route) -> Result<Connection> {
         let settings = self.settings.get();
         let (remote, role) = (incoming.remote_address(), settings.identity.name().role);
         let profile = LinkProfile::of_incoming(remote.ip(), incoming.local_ip());
@@ -174,7 +178,8 @@ impl Acceptor {
             greeting.extend(Hello::now().encode());
         }
         let is_large = large_windows.is_some();
-        let connection = Connection::new(quic.clone(), credential, hello, None, large_windows);
+        let connection =
+            Connection::new(quic.clone(), route, credential, hello, None, large_windows);
         self.gate.admit(&connection)?;
         if is_large {
             distance::grow_send_window(&connection);

@@ -6,8 +6,9 @@ use crate::error::{Code, Error, Result};
 use crate::identity::{PeerName, Role, tls};
 use crate::ids::ProcessNumber;
 use crate::net::connect::probe::{ASK_EVERY, Listener, who_listens};
-use crate::net::connection::{Connection, EndCode, negotiated_revision};
+use crate::net::connection::{Connection, EndCode, Route, negotiated_revision};
 use crate::net::profile::{Link, LinkProfile};
+use crate::net::relay::Tunnel;
 use crate::net::streams::hello::Hello;
 use crate::net::{SyncFuture, distance};
 use crate::sync::lock;
@@ -42,9 +43,10 @@ impl Endpoint {
             let failed = |error: Error| error.context(format!("connect to {peer} at {address}"));
             let port = lock(&self.inner.ports).choose(address, Instant::now());
             let attempt = async {
+                let socket = self.socket_for(address, port)?;
                 tokio::select! {
                     biased;
-                    connected = self.handshake(address, peer, port) => connected,
+                    connected = self.handshake(socket, Route::Direct, address, peer) => connected,
                     refused = not_ours(address) => Err(refused),
                 }
             };
@@ -68,11 +70,23 @@ impl Endpoint {
         })
     }
 
+    /// Like [`Endpoint::connect`], for the peer at the far end of a tunnel, and without a timeout.
+    pub(in crate::net) async fn connect_in_tunnel(
+        &self,
+        tunnel: Tunnel,
+        peer: &PeerName,
+    ) -> Result<Connection> {
+        let address = tunnel.far_end;
+        let socket = tunnel.into_endpoint(None)?;
+        self.handshake(socket, Route::Relayed, address, peer).await
+    }
+
     async fn handshake(
         &self,
+        socket: quinn::Endpoint,
+        route: Route,
         address: SocketAddr,
         peer: &PeerName,
-        port: u64,
     ) -> Result<Connection> {
         let settings = self.inner.settings.get();
         let (mut tls, refusal) = tls::dial(&settings.dial, &settings.identity, peer)?;
@@ -87,8 +101,7 @@ impl Endpoint {
         } else if peer.role == Role::Dataserver && self.is_distant_client() {
             config.initial_dst_cid_provider(Arc::new(distance::request_large_windows));
         }
-        let connecting = self
-            .socket_for(address, port)?
+        let connecting = socket
             .connect_with(config, address, tls::SERVER_NAME)
             .map_err(|error| {
                 Error::new(
@@ -138,7 +151,7 @@ impl Endpoint {
         let is_sent = welcome.read_exact(&mut process).await.is_ok();
         let process = is_sent.then(|| ProcessNumber(u64::from_le_bytes(process)));
         let hello = if greets { Some(Hello::read(&mut welcome).await?) } else { None };
-        let connection = Connection::new(quic, credential, hello, process, None);
+        let connection = Connection::new(quic, route, credential, hello, process, None);
         self.inner.gate.admit(&connection)?;
         if peer.role == Role::Dataserver {
             distance::grow_send_window(&connection);

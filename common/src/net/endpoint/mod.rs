@@ -14,7 +14,8 @@ use self::accept::Acceptor;
 use self::settings::{Settings, SharedSettings};
 use super::admission::{Admission, Gate};
 use super::connect::probe::any_like;
-use super::connection::{Connection, EndCode};
+use super::connection::{Connection, EndCode, Route};
+use super::relay::Tunnel;
 use super::socket::{self, Sockets};
 use crate::error::{Code, Error, Result};
 use crate::identity::{Identity, PeerName};
@@ -24,7 +25,7 @@ use crate::wire::Revision;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -65,6 +66,8 @@ struct Listening {
     accepted: tokio::sync::Mutex<mpsc::Receiver<Connection>>,
     /// One task per socket.
     acceptors: Vec<JoinHandle<()>>,
+    /// Only those tasks keep it alive, so that `accepted` closes with them.
+    acceptor: Weak<Acceptor>,
 }
 
 impl Endpoint {
@@ -87,15 +90,16 @@ impl Endpoint {
         let process = ProcessNumber(rand::random());
         let (finished, accepted) = mpsc::channel(ACCEPTED_MAX);
         let gate = Arc::<Gate>::default();
-        let acceptor = Acceptor::new(
+        let acceptor = Arc::new(Acceptor::new(
             process,
             settings.clone(),
             Box::new(allow),
             Arc::clone(&gate),
             finished,
-        );
+        ));
         let listening = Listening {
             acceptors: acceptor.start(&sockets),
+            acceptor: Arc::downgrade(&acceptor),
             sockets,
             accepted: tokio::sync::Mutex::new(accepted),
         };
@@ -211,6 +215,24 @@ impl Endpoint {
             Some(listening) => listening.accepted.lock().await.recv().await,
             None => None,
         }
+    }
+
+    /// Answers a handshake that arrives through a tunnel. [`Endpoint::accept`] returns the connection.
+    pub(super) async fn accept_in_tunnel(&self, tunnel: Tunnel) -> Result<()> {
+        let config = (*self.inner.settings.get().accept).clone();
+        let quic = tunnel.into_endpoint(Some(config))?;
+        // A dialer that must prove its address starts a second handshake.
+        let accepting = async {
+            while let Some(incoming) = quic.accept().await
+                && let Some(listening) = &self.inner.listening
+                && let Some(acceptor) = listening.acceptor.upgrade()
+            {
+                acceptor.begin_handshake(incoming, Route::Relayed);
+            }
+        };
+        let _elapsed = tokio::time::timeout(CONNECT_TIMEOUT, accepting).await;
+        quic.set_server_config(None);
+        Ok(())
     }
 
     /// The local addresses from which this endpoint dials, apart from a listening one.

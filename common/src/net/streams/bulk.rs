@@ -120,6 +120,12 @@ impl BulkReader {
         Ok(bytes.freeze())
     }
 
+    /// The next bytes, as many as have arrived together. `None` at the end of the stream.
+    pub(in crate::net) async fn read_piece(&mut self) -> Result<Option<Bytes>> {
+        let has_more = !self.held.is_empty() || self.refill().await?;
+        Ok(has_more.then(|| std::mem::take(&mut self.held)))
+    }
+
     /// Waits for the end of the stream.
     ///
     /// # Errors

@@ -4,6 +4,7 @@ use super::frames::{Frame, FrameReader, FrameWriter, check_len};
 use super::write::write_all;
 use crate::error::{Code, Error, Result};
 use crate::limits::REQUESTS_IN_FLIGHT_MAX;
+use crate::net::connect::reroute::SUSPECT_AFTER;
 use crate::net::connection::{Connection, EndCode, StreamType, refuse, stream_failure};
 use crate::sync::lock;
 use crate::task;
@@ -11,6 +12,7 @@ use bytes::Bytes;
 use quinn::{RecvStream, SendStream};
 use std::collections::HashMap;
 use std::fmt;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -100,7 +102,12 @@ impl Requests {
             call.waits = false;
             Ok(answer)
         };
-        let answered = tokio::time::timeout(timeout, exchange).await;
+        let mut exchange = pin!(exchange);
+        let mut answered = tokio::time::timeout(timeout.min(SUSPECT_AFTER), &mut exchange).await;
+        if answered.is_err() && timeout > SUSPECT_AFTER {
+            self.inner.connection.suspect();
+            answered = tokio::time::timeout(timeout - SUSPECT_AFTER, exchange).await;
+        }
         answered.unwrap_or_else(|_| {
             Err(Error::new(
                 Code::Disconnected,

@@ -1,6 +1,6 @@
 //! Tests of datagram sizes and windows on different links.
 
-use super::relay::Relay;
+use super::proxy::Proxy;
 use super::*;
 use crate::identity::{Role, tls};
 use crate::net::distance::{LARGE_CONNECTIONS_MAX, WINDOW_MAX};
@@ -26,19 +26,19 @@ async fn until(mut condition: impl FnMut() -> bool) {
     timeout(DEADLINE, waiting).await.unwrap();
 }
 
-/// A connection whose dialer has a route with jumbo frames, through a relay.
+/// A connection whose dialer has a route with jumbo frames, through a proxy.
 struct Jumbo {
     ours: quinn::Connection,
     theirs: Connection,
-    relay: Arc<Relay>,
+    proxy: Arc<Proxy>,
     _server: Endpoint,
 }
 
 impl Jumbo {
     async fn connect(len_max: usize) -> Jumbo {
         let (server, address) = server(&data());
-        let relay = Relay::start(address, Duration::ZERO);
-        relay.limit(len_max);
+        let proxy = Proxy::start(address, Duration::ZERO);
+        proxy.limit(len_max);
         let own = identity(&user("anna"));
         let (config, _) = tls::dial(&tls::client(&own).unwrap(), &own, &data()).unwrap();
         let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(config).unwrap();
@@ -46,11 +46,11 @@ impl Jumbo {
         let link = Link::with_mtu(Some(9_000), LinkProfile::Ethernet, Role::Dataserver);
         config.transport_config(link.transport());
         let quic = socket::dial_from(LOOPBACK.parse().unwrap()).unwrap();
-        let connecting = quic.connect_with(config, relay.address, tls::SERVER_NAME);
+        let connecting = quic.connect_with(config, proxy.address, tls::SERVER_NAME);
         Jumbo {
             ours: soon(connecting.unwrap()).await.unwrap(),
             theirs: soon(server.accept()).await.unwrap(),
-            relay,
+            proxy,
             _server: server,
         }
     }
@@ -79,10 +79,10 @@ async fn jumbo_frames_are_used_until_the_path_drops_them() {
     let jumbo = Jumbo::connect(9_000).await;
     until(|| jumbo.datagram_len() == 8_952).await;
     jumbo.transfer().await;
-    jumbo.relay.limit(1_472);
-    let dropped = jumbo.relay.dropped();
+    jumbo.proxy.limit(1_472);
+    let dropped = jumbo.proxy.dropped();
     jumbo.transfer().await;
-    assert!(jumbo.relay.dropped() > dropped, "the fault had no effect");
+    assert!(jumbo.proxy.dropped() > dropped, "the fault had no effect");
     assert!(jumbo.datagram_len() <= 1_472);
 }
 
@@ -109,10 +109,10 @@ async fn loopback_finds_its_datagram_size_with_one_probe() {
 /// A client that is connected to a distant metaserver.
 async fn distant_client() -> (Endpoint, Pair) {
     let (server, address) = server(&meta(1));
-    let relay = Relay::start(address, Duration::from_millis(10));
+    let proxy = Proxy::start(address, Duration::from_millis(10));
     let client = client();
     let pair = Pair {
-        ours: soon(client.connect(relay.address, &meta(1))).await.unwrap(),
+        ours: soon(client.connect(proxy.address, &meta(1))).await.unwrap(),
         theirs: soon(server.accept()).await.unwrap(),
         _endpoints: [client.clone(), server],
     };
@@ -154,9 +154,9 @@ mod long {
     #[ignore = "slow: scripts/test.sh --long"]
     async fn a_distant_writer_gets_more_than_the_usual_window_in_flight() {
         let (server, address) = server(&data());
-        let relay = Relay::start(address, Duration::from_millis(40));
+        let proxy = Proxy::start(address, Duration::from_millis(40));
         let (client, _metaserver) = distant_client().await;
-        let ours = soon(client.connect(relay.address, &data())).await.unwrap();
+        let ours = soon(client.connect(proxy.address, &data())).await.unwrap();
         let theirs = soon(server.accept()).await.unwrap();
         tokio::spawn(async move {
             let (_, _send, mut recv) = theirs.accept().await.unwrap();

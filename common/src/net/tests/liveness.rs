@@ -99,7 +99,7 @@ async fn a_dead_peer_is_detected_sooner_if_its_host_reports_a_closed_port() {
     assert_eq!(error.code, Code::Unreachable, "{error}");
 }
 
-/// The fault that a relay injects.
+/// The fault that a proxy injects.
 #[derive(Clone, Copy, PartialEq)]
 enum Fault {
     None,
@@ -116,8 +116,8 @@ enum Fault {
 
 type Faulty = Arc<std::sync::Mutex<Fault>>;
 
-/// A relay to a server.
-async fn relay(to: SocketAddr, faulty: Faulty, repeats_every: Duration) -> SocketAddr {
+/// A proxy to a server.
+async fn proxy(to: SocketAddr, faulty: Faulty, repeats_every: Duration) -> SocketAddr {
     let outside = bind().await;
     let [inside, aside] = [bind().await, bind().await].map(Arc::new);
     inside.connect(to).await.unwrap();
@@ -185,13 +185,13 @@ async fn peer_behind_a_relay(repeats_every: Duration) -> (Peer, Faulty) {
     let (endpoint, address) = server(&meta(1));
     serve_echo(endpoint);
     let faulty = Arc::new(std::sync::Mutex::new(Fault::None));
-    let address = relay(address, Arc::clone(&faulty), repeats_every).await;
+    let address = proxy(address, Arc::clone(&faulty), repeats_every).await;
     let peer = Peers::new(client()).get(&meta(1), address).await.unwrap();
     peer.requests.call("b".into(), SOON).await.unwrap();
     (peer, faulty)
 }
 
-/// A peer behind a relay that injects `fault` from now on.
+/// A peer behind a proxy that injects `fault` from now on.
 async fn peer_with(fault: Fault) -> (Peer, Faulty) {
     let (peer, faulty) = peer_behind_a_relay(Duration::from_secs(5)).await;
     *faulty.lock().unwrap() = fault;

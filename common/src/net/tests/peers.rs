@@ -76,7 +76,7 @@ async fn a_failure_is_remembered_for_a_moment_and_for_its_address_only() {
 }
 
 /// Relays datagrams in both directions for one dialer, once `open` is set.
-async fn relay(to: SocketAddr, open: Arc<AtomicBool>) -> SocketAddr {
+async fn proxy(to: SocketAddr, open: Arc<AtomicBool>) -> SocketAddr {
     let outside = tokio::net::UdpSocket::bind(LOOPBACK).await.unwrap();
     let inside = tokio::net::UdpSocket::bind(LOOPBACK).await.unwrap();
     inside.connect(to).await.unwrap();
@@ -111,7 +111,7 @@ async fn a_slow_handshake_continues_for_later_callers() {
     });
     let server = server.unwrap();
     let open = Arc::new(AtomicBool::new(false));
-    let address = relay(server.local_addr().unwrap(), open.clone()).await;
+    let address = proxy(server.local_addr().unwrap(), open.clone()).await;
     serve_echo(server);
     let peers = Peers::new(client());
     let begun = Instant::now();

@@ -1,6 +1,6 @@
 //! Tests of a server that receives on several sockets. It has one per worker thread.
 
-use super::relay::Relay;
+use super::proxy::Proxy;
 use super::*;
 use crate::error::Code;
 
@@ -34,19 +34,19 @@ async fn a_second_server_on_the_port_is_refused() {
 async fn a_client_whose_address_changes_is_not_reset_and_can_connect_again() {
     let (server, address) = server(&meta(1));
     serve_echo(server);
-    let relay = Relay::start(address, Duration::ZERO);
+    let proxy = Proxy::start(address, Duration::ZERO);
     let client = client();
-    let old = soon(client.connect(relay.address, &meta(1))).await.unwrap();
+    let old = soon(client.connect(proxy.address, &meta(1))).await.unwrap();
     let requests = Requests::new(&old, StreamType::MetaRequests);
     requests.call("b".into(), SOON).await.unwrap();
     // Most of these addresses belong to a socket that does not know the connection.
     for _ in 0..6 {
-        relay.change_address().await;
+        proxy.change_address().await;
         let call = requests.call(vec![0; 100].into(), Duration::from_millis(50));
         assert_eq!(call.await.unwrap_err().code, Code::Disconnected);
     }
     assert!(!old.is_closed(), "{}", old.closed().await);
-    echoes(&soon(client.connect(relay.address, &meta(1))).await.unwrap()).await;
+    echoes(&soon(client.connect(proxy.address, &meta(1))).await.unwrap()).await;
 }
 
 #[tokio::test]
@@ -70,20 +70,20 @@ async fn a_restart_with_another_number_of_sockets_resets_all_connections() {
     let (first, address) = start(4, LOOPBACK.parse().unwrap());
     let (mut connections, mut relays) = (Vec::new(), Vec::new());
     for _ in 0..6 {
-        let relay = Relay::start(address, Duration::ZERO);
+        let proxy = Proxy::start(address, Duration::ZERO);
         connections.push(
-            soon(client().connect(relay.address, &meta(1)))
+            soon(client().connect(proxy.address, &meta(1)))
                 .await
                 .unwrap(),
         );
-        relays.push(relay);
+        relays.push(proxy);
     }
     // As in a crash, the clients do not hear that the connections are closed.
-    relays.iter().for_each(|relay| relay.limit(0));
+    relays.iter().for_each(|proxy| proxy.limit(0));
     stop(first).await.unwrap();
     let (second, _) = start(3, address);
     tokio::time::sleep(Duration::from_millis(50)).await;
-    relays.iter().for_each(|relay| relay.limit(usize::MAX));
+    relays.iter().for_each(|proxy| proxy.limit(usize::MAX));
     let mut errors = Vec::new();
     for connection in &connections {
         let requests = Requests::new(connection, StreamType::MetaRequests);

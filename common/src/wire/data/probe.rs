@@ -23,8 +23,8 @@ pub enum Probe {
     Link(ServerId),
     /// From a dataserver. Reply: `Pong`.
     Payload(Bytes),
-    /// Like `Link`, but the outcome may be [`ProbeOutcome::Lossy`]. From revision 6 on.
-    LinkWithLoss(ServerId),
+    /// Like `Link`, but the outcome may be [`ProbeOutcome::Lossy`] or [`ProbeOutcome::Relayed`]. From revision 6 on.
+    LinkInDetail(ServerId),
 }
 
 /// The result of probing a disk or a link.
@@ -39,6 +39,8 @@ pub enum ProbeOutcome {
     Unknown,
     /// The link has lately lost this percentage of its packets.
     Lossy(u8),
+    /// The link is broken, but another server relays its traffic.
+    Relayed,
 }
 
 /// The result of [`Probe::Server`].

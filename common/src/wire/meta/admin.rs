@@ -225,7 +225,6 @@ impl AdminOp {
             AdminOp::Clients(_) => Revision::V4,
             AdminOp::PeerNotes { .. } | AdminOp::ChangePeerNotes(_) => Revision::V4,
             AdminOp::Space => Revision::V4,
-            AdminOp::Faults(super::faults::FaultsOp::FollowerWithReach { .. }) => Revision::V6,
             AdminOp::Backups | AdminOp::Faults(_) => Revision::V5,
             _ => Revision::V1,
         }

@@ -20,6 +20,10 @@ pub(crate) enum Complaint {
     Dataserver(ServerId),
     /// One follower cannot reach another.
     Metaserver(ServerId, ServerId),
+    /// A client reaches this leader only through a relay.
+    ClientRelayed(ServerId),
+    /// A server reaches this leader only through a relay.
+    ServerRelayed(ServerId),
 }
 
 impl Complaint {
@@ -30,6 +34,7 @@ impl Complaint {
             // A client avoids the link for a minute.
             Complaint::Dataserver(_) => [4, 90],
             Complaint::Metaserver(..) => [8, 12],
+            Complaint::ClientRelayed(_) | Complaint::ServerRelayed(_) => [4, 30],
         }
         .map(Duration::from_secs)
     }
@@ -53,7 +58,9 @@ impl Complaints {
             now < *last + complaint.times()[1]
                 && match complaint {
                     Complaint::WritesFail(id) | Complaint::Dataserver(id) => is_sound(*id),
-                    Complaint::Metaserver(..) => true,
+                    Complaint::Metaserver(..)
+                    | Complaint::ClientRelayed(_)
+                    | Complaint::ServerRelayed(_) => true,
                 }
         });
     }
@@ -75,15 +82,21 @@ impl Complaints {
             }
         }
         let describe = |(complaint, machines): (Complaint, Vec<&str>)| {
-            let clients = match machines.len() {
-                _ if !sees_machines => "some clients".to_owned(),
-                ..=NAMED_MAX => format!("clients on {}", machines.join(", ")),
+            let reporters = match machines.len() {
+                ..=NAMED_MAX => machines.join(", "),
                 count => format!(
-                    "clients on {} and {} more",
+                    "{} and {} more",
                     machines[..NAMED_MAX].join(", "),
                     count - NAMED_MAX
                 ),
             };
+            let clients = if sees_machines {
+                format!("clients on {reporters}")
+            } else {
+                "some clients".to_owned()
+            };
+            let link_kind =
+                if machines.len() == 1 { FaultKind::ClientLink } else { FaultKind::BrokenLink };
             let (kind, text) = match complaint {
                 Complaint::WritesFail(id) => (
                     FaultKind::WritesFail,
@@ -92,9 +105,21 @@ impl Complaints {
                     ),
                 ),
                 Complaint::Dataserver(id) => (
-                    if machines.len() == 1 { FaultKind::ClientLink } else { FaultKind::BrokenLink },
+                    link_kind,
                     format!(
                         "{clients} cannot reach dataserver {id}: run 'quarry doctor' on their machines"
+                    ),
+                ),
+                Complaint::ClientRelayed(id) => (
+                    link_kind,
+                    format!(
+                        "{clients} reach the leader, metaserver {id}, only through other servers: run 'quarry doctor' on their machines"
+                    ),
+                ),
+                Complaint::ServerRelayed(id) => (
+                    FaultKind::BrokenLink,
+                    format!(
+                        "the link from {reporters} to the leader, metaserver {id}, is broken, so other servers relay its traffic: check the firewalls and routes between them"
                     ),
                 ),
                 Complaint::Metaserver(from, to) => (

@@ -2,6 +2,7 @@
 //!
 //! Time counts against a part only if others were fast at the same moment, so load on the whole cluster blames nothing.
 
+use crate::controller::SLOW_FACTOR;
 use quarry_common::ids::ServerId;
 use quarry_common::wire::data::probe::{
     DISK_WAIT, LINK_WAIT, PAYLOAD_LEN, ProbeOutcome, ServerProbe,
@@ -12,9 +13,6 @@ use std::time::Duration;
 
 /// No link is slow below this time, which is a rate of about 130 Mbit/s.
 const SLOW_MIN: Duration = Duration::from_millis(8);
-
-/// A part is slow if it takes this many times as long as the others.
-const SLOW_FACTOR: u32 = 10;
 
 /// A server's other traffic excuses at most this factor, so that a busy cluster still notices a very slow link.
 const LOAD_FACTOR_MAX: f64 = 50.0;
@@ -80,7 +78,10 @@ fn time_of(outcome: &ProbeOutcome) -> Option<Duration> {
     match outcome {
         ProbeOutcome::Took(time) => Some(*time),
         ProbeOutcome::Stalled => Some(DISK_WAIT),
-        ProbeOutcome::Failed(_) | ProbeOutcome::Unknown | ProbeOutcome::Lossy(_) => None,
+        ProbeOutcome::Failed(_)
+        | ProbeOutcome::Unknown
+        | ProbeOutcome::Lossy(_)
+        | ProbeOutcome::Relayed => None,
     }
 }
 
@@ -99,6 +100,20 @@ impl Examination {
                 && !servers.contains(from)
                 && !servers.contains(to)
         })
+    }
+
+    /// Whether relays carry all the traffic of a dataserver that its own links do not.
+    pub(super) fn is_relayed(&self, server: ServerId) -> bool {
+        let own = (self.links.iter()).filter(|((from, to), _)| [*from, *to].contains(&server));
+        let mut faulty = own
+            .map(|(_, outcome)| outcome)
+            .filter(|outcome| symptom_of_link(outcome) == Some(Symptom::Fails))
+            .peekable();
+        let accepts_writes =
+            |(id, probe): (ServerId, &ServerProbe)| id == server && probe.refusal.is_none();
+        faulty.peek().is_some()
+            && faulty.all(|outcome| *outcome == ProbeOutcome::Relayed)
+            && self.replies().any(accepts_writes)
     }
 
     /// `None` if the results prove nothing.
@@ -215,6 +230,9 @@ impl Examination {
     ) -> Option<String> {
         if let ProbeOutcome::Failed(cause) = outcome {
             return Some(cause.clone());
+        }
+        if *outcome == ProbeOutcome::Relayed {
+            return Some("no direct answer, so another server relays the traffic".to_owned());
         }
         if let ProbeOutcome::Lossy(percentage) = outcome {
             // Loss on all links comes from load.

@@ -34,6 +34,8 @@ struct Finding {
     is_evicted: bool,
     /// Other dataservers have reached each other at the same time, so the network as a whole is not the cause.
     is_singled_out: bool,
+    /// The part is a dataserver that takes writes through relays.
+    is_relayed: bool,
     passes: u32,
 }
 
@@ -72,10 +74,13 @@ impl Findings {
                 is_confirmed: false,
                 is_evicted: false,
                 is_singled_out: false,
+                is_relayed: false,
                 passes: 0,
             };
             let finding = self.0.entry(*key).or_insert(new);
             finding.is_singled_out |= examination.has_working_link_beside(*part);
+            finding.is_relayed =
+                matches!(part, Component::Dataserver(id) if examination.is_relayed(*id));
             let confirmed_at = finding.since + confirmed_after(*symptom);
             if began >= confirmed_at && !std::mem::replace(&mut finding.is_confirmed, true) {
                 tracing::warn!(?symptom, "probes blame {part}: {cause}");
@@ -187,6 +192,11 @@ impl Findings {
                     FaultKind::Evicted,
                     "fails its probes",
                     "it gets no writes until it passes them; check its firewall, network and log",
+                ),
+                (_, _, false) if finding.is_relayed => (
+                    FaultKind::BrokenLink,
+                    "fails its probes",
+                    "check its firewall and network",
                 ),
                 (_, _, false) => (
                     FaultKind::WritesFail,

@@ -1,6 +1,7 @@
 //! Finds disks that are much slower than the others, and keeps new data off one of them.
 
 use super::Health;
+use crate::controller::SLOW_FACTOR;
 use crate::controller::counts::row_of;
 use crate::controller::liveness::DiskLiveness;
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId, ServerId};
@@ -10,9 +11,6 @@ use std::collections::BTreeMap;
 
 /// No disk is slow below this sync time, so a hard disk is not slow next to SSDs.
 const SLOW_MS_MIN: u64 = 200;
-
-/// A disk is slow if its best recent sync took this many times as long as a typical sync in the cluster.
-const SLOW_FACTOR: u64 = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Speeds {
@@ -142,7 +140,7 @@ fn find_slow(times: &BTreeMap<DiskId, SyncTime>, before: &[SlowDisk]) -> Vec<Slo
     let Some(&peers_ms) = medians.get(medians.len().saturating_sub(1) / 2) else {
         return Vec::new();
     };
-    let limit = peers_ms.saturating_mul(SLOW_FACTOR).max(SLOW_MS_MIN);
+    let limit = peers_ms.saturating_mul(SLOW_FACTOR.into()).max(SLOW_MS_MIN);
     let is_slow = |time: &&SyncTime| {
         if before.iter().any(|found| found.disk == time.disk) {
             // Hysteresis, so that a disk near the limit does not flap.

@@ -27,7 +27,7 @@ impl ShardService {
                 | AdminOp::Join(_)
                 | AdminOp::ReadEncryption(_)
                 | AdminOp::Workers(_)
-                | AdminOp::Faults(FaultsOp::Follower(_) | FaultsOp::FollowerWithReach { .. })
+                | AdminOp::Faults(FaultsOp::Follower(_))
         ) {
             peer.user()?;
         }

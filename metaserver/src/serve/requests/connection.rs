@@ -6,12 +6,13 @@ use bytes::Bytes;
 use quarry_common::ids::ShardId;
 use quarry_common::limits::{INVALIDATION_TIMEOUT, REQUESTS_IN_FLIGHT_MAX};
 use quarry_common::net::{
-    self, BulkReader, Connection, Endpoint, RecvStream, SendStream, StreamType,
+    self, BulkReader, Connection, Endpoint, RecvStream, Relay, SendStream, StreamType,
 };
 use quarry_common::sync::lock;
 use quarry_common::task::Stop;
 use quarry_common::{Code, Error, Result, trace};
 use quarry_metaserver_raft::Raft;
+use quarry_metaserver_state::cluster::map_state::load_topology;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
@@ -22,9 +23,18 @@ pub async fn accept_loop(
     endpoint: Endpoint,
     stop: Stop,
 ) {
+    // A follower has no current map in memory.
+    let kv = Arc::clone(&serving.kv);
+    let relay = Relay::new(serving.dial.clone(), move || {
+        load_topology(&*kv).unwrap_or_default()
+    });
     while let Some(connection) = endpoint.accept().await {
+        let relay = Arc::clone(&relay);
         let (serving, raft, streams) = (Arc::clone(&serving), Arc::clone(&raft), stop.clone());
-        stop.spawn_cancellable("connection", serve(serving, raft, connection, streams));
+        stop.spawn_cancellable(
+            "connection",
+            serve(serving, raft, relay, connection, streams),
+        );
     }
 }
 
@@ -84,6 +94,11 @@ impl Router {
             StreamType::MetaRequests => {
                 let handler = |bytes: Bytes| {
                     let (service, peer) = self.destination(&bytes);
+                    if peer.connection.is_relayed()
+                        && let Some(cluster) = self.first.cluster()
+                    {
+                        cluster.handle_relayed(&peer);
+                    }
                     trace::scope(async move { service.handle(&peer, bytes).await })
                 };
                 net::serve(send, receive, REQUESTS_IN_FLIGHT_MAX, handler).await
@@ -121,7 +136,13 @@ impl Router {
     }
 }
 
-async fn serve(first: Arc<ShardService>, raft: Arc<Raft>, connection: Connection, stop: Stop) {
+async fn serve(
+    first: Arc<ShardService>,
+    raft: Arc<Raft>,
+    relay: Arc<Relay>,
+    connection: Connection,
+    stop: Stop,
+) {
     let peer = Arc::new(Peer::new(connection.clone()));
     let cluster = first.cluster();
     let _listed = cluster
@@ -134,7 +155,7 @@ async fn serve(first: Arc<ShardService>, raft: Arc<Raft>, connection: Connection
         others: Mutex::default(),
     });
     loop {
-        let (kind, send, receive) = match connection.accept().await {
+        let (kind, send, receive) = match connection.accept_with(Some(&relay)).await {
             Ok(stream) => stream,
             Err(error) => {
                 tracing::debug!(peer = %router.peer.name, %error, "connection closed");

@@ -23,12 +23,6 @@ pub enum FaultsOp {
     Status,
     /// Whether the metadata stays available without the machines of these dataservers and racks. → `QuorumLoss`
     QuorumLoss(Vec<ServerId>, Vec<String>),
-    /// From a follower that has stranded dataservers, from revision 6 on. → `Noted`
-    FollowerWithReach {
-        report: FollowerReport,
-        /// The dataservers that do not answer the follower.
-        unreached: Vec<ServerId>,
-    },
 }
 
 /// The reply to a [`FaultsOp`].

@@ -4,14 +4,12 @@ use crate::controller::faults::Complaint;
 use crate::serve::ShardService;
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
-use crate::shards::link::join_all;
 use quarry_common::identity::{PeerName, Role};
 use quarry_common::ids::ServerId;
 use quarry_common::machine::MachineId;
 use quarry_common::net::{MetaCall, answers_new_port};
 use quarry_common::sync::lock;
 use quarry_common::time::Nanos;
-use quarry_common::wire::Revision;
 use quarry_common::wire::meta::faults::{FaultsOp, FollowerReport};
 use quarry_common::wire::meta::{AdminOp, MetaBody};
 use quarry_common::{Code, Error, Result};
@@ -19,8 +17,6 @@ use quarry_metaserver_raft::Leader;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::net::lookup_host;
-use tokio::time::timeout;
 
 /// A follower reports at the first interval while dataservers are stranded, and otherwise at the second.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
@@ -34,9 +30,6 @@ const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(3_600);
 
 /// The timeout of a probe from a new port.
 const NEW_PORT_WAIT: Duration = Duration::from_millis(1_500);
-
-/// A follower probes its links to the dataservers only in a cluster of at most this many. A larger one can spare a server.
-const PROBED_SERVERS_MAX: usize = 32;
 
 /// The first and the last of each dataserver's recent heartbeats that this follower has redirected.
 pub(in crate::serve::cluster) type Redirected = BTreeMap<ServerId, (Instant, Instant)>;
@@ -97,50 +90,18 @@ impl ClusterService {
             .collect())
     }
 
-    /// The dataservers that do not answer this metaserver. It has no connections to them, so it asks from a new port.
-    async fn unreached_dataservers(&self) -> Vec<ServerId> {
-        let servers = self.map().topology.servers.clone().into_iter();
-        let asking = servers.map(async |(id, server)| {
-            let found = timeout(NEW_PORT_WAIT, lookup_host(server.address)).await;
-            for address in found.into_iter().flatten().flatten() {
-                if answers_new_port(address, NEW_PORT_WAIT / 4).await {
-                    return None;
-                }
-            }
-            Some(id)
-        });
-        join_all(asking.collect())
-            .await
-            .into_iter()
-            .flatten()
-            .collect()
-    }
-
     async fn send_follower_report(&self, leader: &Leader, stranded: Vec<ServerId>) -> Result<()> {
         let name = PeerName::metaserver(self.identity.name().cluster, leader.id);
         let peer = self.dial.get(&name, &leader.address).await?;
-        let shows_reach = !stranded.is_empty()
-            && self.map().topology.servers.len() <= PROBED_SERVERS_MAX
-            && peer.connection.revision() >= Revision::V6;
-        let reach =
-            async { if shows_reach { Some(self.unreached_dataservers().await) } else { None } };
-        let (is_leader_open, silent, unreached) = tokio::join!(
-            answers_new_port(peer.connection.remote_address(), NEW_PORT_WAIT),
-            self.silent_voters(),
-            reach
-        );
         let report = FollowerReport {
-            is_leader_open,
+            is_leader_open: answers_new_port(peer.connection.remote_address(), NEW_PORT_WAIT).await,
             machine: MachineId::current(),
             clock: Nanos::now(),
-            silent: silent?,
+            silent: self.silent_voters().await?,
             stranded,
         };
-        let op = match unreached {
-            Some(unreached) => FaultsOp::FollowerWithReach { report, unreached },
-            None => FaultsOp::Follower(report),
-        };
-        let call = MetaCall::of(MetaBody::Admin(AdminOp::Faults(op)));
+
+        let call = MetaCall::of(MetaBody::Admin(AdminOp::Faults(FaultsOp::Follower(report))));
         call.send(&peer, STRANDED_AFTER).await?.result.map(drop)
     }
 
@@ -152,14 +113,8 @@ impl ClusterService {
         2 * closed_to.len() > voters
     }
 
-    /// Takes a follower's report, and hands over to it if this leader is the faulty part. Without
-    /// `unreached`, the follower is taken to reach only the stranded dataservers.
-    pub(super) async fn handle_follower(
-        &self,
-        peer: &Peer,
-        report: FollowerReport,
-        unreached: Option<Vec<ServerId>>,
-    ) -> Result<()> {
+    /// Takes a follower's report, and hands over to it if this leader is the faulty part.
+    pub(super) async fn handle_follower(&self, peer: &Peer, report: FollowerReport) -> Result<()> {
         if peer.name.role != Role::Metaserver {
             return Err(Error::new(
                 Code::WrongRole,
@@ -174,10 +129,7 @@ impl ClusterService {
         let is_heard = |id: &&ServerId| self.health().silence(**id, now) < STRANDED_AFTER;
         let stranded = report.stranded.iter().filter(|id| !is_heard(id)).count();
         let is_strained = self.health().is_strained(now);
-        let is_lost = |id: &&ServerId| unreached.as_ref().is_none_or(|all| all.contains(id));
-        let lost = map.topology.servers.keys().filter(is_heard).filter(is_lost);
-        // Each handover leaves fewer stranded, so the leadership comes to rest.
-        if !is_strained && stranded > lost.count() {
+        if !is_strained && stranded > map.topology.servers.keys().filter(is_heard).count() {
             tracing::warn!(
                 "{stranded} dataservers reach metaserver {follower}, but not this leader: handing over; check this machine's firewall"
             );

@@ -13,6 +13,7 @@ use crate::controller::faults::{Complaint, Complaints, Findings, Schedule, Sympt
 use crate::controller::machines::Machines;
 use crate::serve::requests::caller::Peer;
 use quarry_common::Result;
+use quarry_common::identity::Role;
 use quarry_common::ids::{DiskId, ServerId};
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::faults::{Component, Fault, FaultsOp, FaultsReply, Trouble};
@@ -54,11 +55,7 @@ impl ClusterService {
                 ))
             }
             FaultsOp::Follower(report) => self
-                .handle_follower(peer, report, None)
-                .await
-                .map(|()| FaultsReply::Noted),
-            FaultsOp::FollowerWithReach { report, unreached } => self
-                .handle_follower(peer, report, Some(unreached))
+                .handle_follower(peer, report)
                 .await
                 .map(|()| FaultsReply::Noted),
             FaultsOp::Status => self.list_faults(peer).map(FaultsReply::Status),
@@ -85,6 +82,27 @@ impl ClusterService {
         self.faults()
             .schedule
             .handle_doubt(Component::Dataserver(server), Symptom::Fails);
+    }
+
+    /// Records that a request has arrived through a relay, for the verdict.
+    pub(in crate::serve) fn handle_relayed(&self, peer: &Peer) {
+        let own = self.identity.name().server_id();
+        let Some(own) = own.ok().filter(|_| self.consensus.is_leader()) else {
+            return;
+        };
+        let (complaint, reporter) = match peer.name.role {
+            Role::Metaserver | Role::Dataserver => (
+                Complaint::ServerRelayed(own),
+                format!("{} {}", peer.name.role, peer.name.id()),
+            ),
+            Role::User | Role::Join => (
+                Complaint::ClientRelayed(own),
+                peer.connection.remote_address().ip().to_string(),
+            ),
+        };
+        self.faults()
+            .complaints
+            .add(complaint, reporter, Instant::now());
     }
 
     fn handle_trouble(&self, peer: &Peer, trouble: Trouble, disks: &[DiskId]) {

@@ -211,7 +211,7 @@ impl ClusterService {
         }
         let probe = match probe {
             Probe::Link(to) if peer.connection.revision() >= Revision::V6 => {
-                Probe::LinkWithLoss(to)
+                Probe::LinkInDetail(to)
             }
             probe => probe,
         };

@@ -72,12 +72,17 @@ async fn may_be_alive(service: &ClusterService, suspect: ServerId) -> bool {
     );
     others.sort_by_cached_key(|id| service.health().silence(*id, now));
     let controls = Vec::from_iter(others.iter().take(CONTROLS).map(|id| ping(service, *id)));
-    let (own, controls) = tokio::join!(ping(service, suspect), join_all(controls));
+    let name = PeerName::dataserver(service.identity.name().cluster, suspect);
+    let relayed = tokio::time::timeout(PING_WITHIN, service.dial.reaches_through_relay(&name));
+    let (own, controls, relayed) =
+        tokio::join!(ping(service, suspect), join_all(controls), relayed);
     let (mut health, now) = (service.health(), Instant::now());
     if controls.contains(&Ping::Late) {
         health.handle_strain(now);
     }
     match own {
+        // Only the link is broken, and its heartbeats will soon take a relay.
+        _ if relayed == Ok(true) => true,
         Ping::Prompt | Ping::Late => true,
         Ping::Refused => false,
         Ping::Silent => {

@@ -54,7 +54,9 @@ pub(super) async fn run(service: &ShardService, program: &Path, job: Job) -> Res
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     let child = confinement::spawn(command.kill_on_drop(true)).map_err(failed)?;
-    let output = child.wait_with_output().await.map_err(failed)?;
+    let output = confinement::wait(child, quarry_common::memory::enforced_limit())
+        .await
+        .map_err(failed)?;
     if output.status.success() {
         serde_json::from_slice(&output.stdout).map_err(|error| failed(error.into()))
     } else {

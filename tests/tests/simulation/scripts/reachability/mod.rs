@@ -79,9 +79,10 @@ impl Site {
             let path = format!("/file-{host}");
             let bytes = random_bytes(len);
             let writing = async {
-                let client = match is_new {
-                    true => Client::connect_on_demand(file, Options::default()).await?,
-                    false => client,
+                let client = if is_new {
+                    Client::connect_on_demand(file, Options::default()).await?
+                } else {
+                    client
                 };
                 put(&client, &path, &bytes).await.map(|()| client)
             };
@@ -126,7 +127,8 @@ impl Site {
                 };
                 self.write_and_read(host, len, world.chance(30)).await?;
                 if reads_old {
-                    self.read_old(host, rand::random_range(0..OLD_FILES)).await?;
+                    self.read_old(host, rand::random_range(0..OLD_FILES))
+                        .await?;
                 }
             }
             sleep(2 * SECOND).await;
@@ -136,18 +138,29 @@ impl Site {
 
     async fn conditions(&self) -> Result<Vec<String>> {
         let report = ClusterReport::polled(self.world.cluster.admin()).await?;
-        Ok(report.health().conditions.iter().map(Condition::message).collect())
+        Ok(report
+            .health()
+            .conditions
+            .iter()
+            .map(Condition::message)
+            .collect())
     }
 
     async fn check_verdict(&self, activity: Activity) -> Result<()> {
         let (network, said) = (&self.network, self.conditions().await?.join("\n"));
         let is_named = |index: &usize| said.contains(&format!("dataserver {}", index + 1));
         for suspects in network.suspects() {
-            ensure!(suspects.iter().any(is_named), "{suspects:?} is not named: {said:?}");
+            ensure!(
+                suspects.iter().any(is_named),
+                "{suspects:?} is not named: {said:?}"
+            );
         }
         for index in (0..network.dataservers).filter(is_named) {
             let is_drained = activity == Activity::Drain(index);
-            ensure!(is_drained || !network.is_sound(index), "{index} is named: {said:?}");
+            ensure!(
+                is_drained || !network.is_sound(index),
+                "{index} is named: {said:?}"
+            );
         }
         for (server, disk) in disks(&self.world.cluster.admin().status().await?) {
             let is_excused = network.may_be_down(server.server.0 as usize - 1);
@@ -157,19 +170,25 @@ impl Site {
         Ok(())
     }
 
-    /// Succeeds if every chunk has as many replicas as the dataservers allow that must be up, and a drain is done.
+    /// Succeeds if every chunk has as many replicas as the dataservers allow that must be up.
     async fn check_repaired(&self, activity: Activity) -> Result<()> {
         let network = &self.network;
         let admin = self.world.cluster.admin();
-        let must_hold = |index: &usize| !network.may_be_down(*index) && activity != Activity::Drain(*index);
+        let must_hold =
+            |index: &usize| !network.may_be_down(*index) && activity != Activity::Drain(*index);
         let holders = (0..network.dataservers).filter(must_hold).count();
         let replicas = self.world.cluster.shape.replicas_max as usize;
-        if holders < replicas || network.usable_dataservers().len() + 1 < network.dataservers {
+        // As with stopped servers, no disk goes out while several hosts are down.
+        let down = (0..network.dataservers).filter(|index| network.may_be_down(*index));
+        if holders < replicas || down.count() > 1 {
             return Ok(());
         }
         for (_, _, groups) in admin.status().await?.pools {
             let is_whole = groups.copies[..replicas].iter().all(|count| *count == 0);
-            ensure!(is_whole && groups.rebuilding == 0, "not repaired: {groups:?}");
+            ensure!(
+                is_whole && groups.rebuilding == 0,
+                "not repaired: {groups:?}"
+            );
         }
         Ok(())
     }
@@ -196,7 +215,12 @@ async fn start() -> Result<Site> {
     }
     let old_contents = Arc::new(random_bytes(70_000));
     for number in 0..OLD_FILES {
-        put(world.cluster.admin(), &format!("/old-{number}"), &old_contents).await?;
+        put(
+            world.cluster.admin(),
+            &format!("/old-{number}"),
+            &old_contents,
+        )
+        .await?;
     }
     let site = Site {
         world,

@@ -156,7 +156,9 @@ impl Network {
         let own = Process::Dataserver(index);
         let is_faulty = |other: &usize| {
             let other = Process::Dataserver(*other);
-            self.effect(own, other).or(self.effect(other, own)).is_some()
+            self.effect(own, other)
+                .or(self.effect(other, own))
+                .is_some()
         };
         let has_own_fault = |fault: &Fault| matches!(*fault, Fault::Firewalled(host) | Fault::Lossy(host) if host == index);
         !self.usable_dataservers().contains(&index)
@@ -181,7 +183,11 @@ impl Network {
     /// Whether a dataserver runs and all its links work, so that the verdict must not name it.
     pub fn is_sound(&self, index: usize) -> bool {
         let own = Process::Dataserver(index);
-        let works = |other: &Process| self.effect(own, *other).or(self.effect(*other, own)).is_none();
+        let works = |other: &Process| {
+            self.effect(own, *other)
+                .or(self.effect(*other, own))
+                .is_none()
+        };
         self.stopped != Some(index) && self.processes().iter().all(works)
     }
 

@@ -1,13 +1,16 @@
 //! Progress and the verdict while one fault lasts. The seed selects the row of the [table].
 
+mod metadata_only;
 mod table;
 
 use super::{MINUTE, SECOND, check_contents, put, random_bytes, script, shape};
 use crate::cluster::Machine;
 use crate::world::{World, block_on, eventually, within};
 use anyhow::{Result, ensure};
+use metadata_only::MetadataOnly;
 use quarry_admin::health::{Condition, Verdict};
 use quarry_admin::status::ClusterReport;
+use quarry_client::transport::quic::Quic;
 use quarry_client::{Client, Options, Place, VolumeAccess};
 use quarry_common::Code;
 use quarry_common::wire::health::disks;
@@ -189,7 +192,7 @@ fn work_continues_and_the_verdict_names_the_fault() {
 }
 
 #[test]
-fn a_client_that_reaches_only_followers_reports_it() {
+fn a_client_that_reaches_only_followers_is_served_and_named() {
     script(shape(3, 3), async |world| {
         let leader = world.cluster.admin().status().await?.leader;
         let (machine, file) = (Machine::new("client"), world.cluster.client_file("admin"));
@@ -197,12 +200,18 @@ fn a_client_that_reaches_only_followers_reports_it() {
             world.cluster.metaservers()[leader.0 as usize - 1].host,
             10 * MINUTE,
         );
-        let error = machine.spawn(Client::connect(file)).await?.err().unwrap();
-        let expected = format!("cannot reach the leader, metaserver {leader}");
-        ensure!(
-            error.text.contains(&expected) && !error.text.contains("no leader"),
-            "{error}"
-        );
+        let working = machine.spawn(async move {
+            let client = within(10 * SECOND, "a connection", Client::connect(file)).await?;
+            for _ in 0..10 {
+                within(10 * SECOND, "a write", put(&client, "/file", b"text")).await?;
+                sleep(SECOND).await;
+            }
+            anyhow::Ok(())
+        });
+        working.await??;
+        let said = messages(world).await?.join("\n");
+        let expected = format!("reach the leader, metaserver {leader}, only through other servers");
+        ensure!(said.contains(&expected), "{said}");
         Ok(())
     });
 }
@@ -210,13 +219,12 @@ fn a_client_that_reaches_only_followers_reports_it() {
 #[test]
 fn writes_that_fail_are_critical_and_one_client_evicts_nothing() {
     script(shape(3, 3), async |world| {
-        let (machine, client) = world.cluster.add_client("client", Options::default()).await;
-        Fault::Link(Part::Client, Part::Dataservers, Link::Outbound).set(
-            &world.cluster,
-            machine.host,
-            true,
-        );
-        machine.spawn(async move { put(&client, "/file", &random_bytes(100_000)).await });
+        let file = world.cluster.client_file("admin");
+        Machine::new("client").spawn(async move {
+            let transport = Arc::new(MetadataOnly(Quic::new(&file)?));
+            let client = Client::connect_over(transport, file, Options::default()).await?;
+            put(&client, "/file", &random_bytes(100_000)).await
+        });
         let epoch = async || anyhow::Ok(world.cluster.admin().status().await?.epoch);
         sleep(SECOND).await;
         let before = epoch().await?;

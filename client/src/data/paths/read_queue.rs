@@ -3,7 +3,8 @@
 //! A disk gets only enough requests to stay busy. The other units wait here, in order, for the first of their replicas
 //! with capacity. So a disk that is slow or serves other clients gets fewer, and small reads find short queues.
 
-use super::Meter;
+use super::SLOW_FACTOR;
+use super::estimators::Throughput;
 use quarry_common::ids::{ChunkId, DiskId};
 use quarry_common::sync::lock;
 use std::collections::{BTreeMap, HashMap};
@@ -23,9 +24,6 @@ const LOCAL_FACTOR: f64 = 4.0;
 /// A disk of at least this rate reads aligned runs of this length whole, because seeks would cost it more than waits.
 const RUN_RATE_MIN: f64 = 32e6;
 const RUN_LEN: u32 = 4 << 20;
-
-/// A replica is not used while another is this many times as fast.
-const SLOW_FACTOR: f64 = 6.0;
 
 /// An idle disk is measured again after the time of this many units, within these bounds in seconds.
 const REMEMBERED_UNITS: f64 = 20.0;
@@ -68,7 +66,7 @@ impl Unit {
 #[derive(Clone, Copy, Default)]
 struct Disk {
     in_flight: u64,
-    meter: Meter,
+    throughput: Throughput,
     /// When it last became busy or finished a read.
     advanced_at: Option<Instant>,
     run: Option<(ChunkId, u32)>,
@@ -93,7 +91,7 @@ struct State {
 fn current(disks: &HashMap<DiskId, Disk>, id: DiskId, now: Instant) -> Disk {
     let is_current = |disk: &Disk| {
         let seconds = disk
-            .meter
+            .throughput
             .rate()
             .map_or(0.0, |rate| REMEMBERED_UNITS * UNIT_LEN / rate);
         let seconds = seconds.clamp(REMEMBERED_SECONDS.0, REMEMBERED_SECONDS.1);
@@ -117,19 +115,19 @@ fn choose(disks: &HashMap<DiskId, Disk>, unit: &Unit, now: Instant) -> Option<(D
     );
     let best = all
         .iter()
-        .filter_map(|(_, disk, _)| disk.meter.rate())
+        .filter_map(|(_, disk, _)| disk.throughput.rate())
         .fold(0.0, f64::max);
     let has_capacity = |disk: &Disk, is_local: bool| {
-        let capacity = match disk.meter.rate() {
+        let capacity = match disk.throughput.rate() {
             None => UNIT_LEN,
             Some(rate) if rate * SLOW_FACTOR < best => 0.0,
             Some(rate) => (rate * QUEUE_SECONDS).max(UNIT_LEN),
         };
         (disk.in_flight as f64) < capacity * if is_local { LOCAL_FACTOR } else { 1.0 }
     };
-    let continued = all
-        .iter()
-        .find(|(_, disk, _)| disk.run == unit.run() && disk.meter.rate() >= Some(RUN_RATE_MIN));
+    let continued = all.iter().find(|(_, disk, _)| {
+        disk.run == unit.run() && disk.throughput.rate() >= Some(RUN_RATE_MIN)
+    });
     let (id, disk, _) = continued.or_else(|| {
         all.iter()
             .find(|(_, disk, is_local)| has_capacity(disk, *is_local))
@@ -170,9 +168,9 @@ impl State {
 
 /// The long reads of one user.
 #[derive(Default)]
-pub struct ReadLoad(Mutex<State>);
+pub struct ReadQueue(Mutex<State>);
 
-impl ReadLoad {
+impl ReadQueue {
     /// Waits until a replica has capacity for the unit. `None` if they are all stuck, or if the ticket is in use.
     pub async fn turn(&self, ticket: Ticket, unit: Unit) -> Option<(DiskId, Turn<'_>)> {
         let (waiter, mut assigned) = oneshot::channel();
@@ -211,7 +209,7 @@ impl ReadLoad {
 
 /// A unit's share of a disk. Dropping it admits the next unit.
 pub struct Turn<'a> {
-    load: &'a ReadLoad,
+    load: &'a ReadQueue,
     ticket: Ticket,
     is_done: bool,
 }
@@ -241,11 +239,11 @@ impl Turn<'_> {
         let is_stuck = |disk: &Disk| {
             disk.in_flight > 0 && disk.advanced_at.is_some_and(|at| at.elapsed() > took / 2)
         };
-        let (faster, _) = state
-            .replicas(self.ticket)
-            .find(|(id, disk)| *id != own && disk.meter.rate() > Some(needed) && !is_stuck(disk))?;
+        let (faster, _) = state.replicas(self.ticket).find(|(id, disk)| {
+            *id != own && disk.throughput.rate() > Some(needed) && !is_stuck(disk)
+        })?;
         // On average it would have taken as long again.
-        state.disks.get_mut(&own)?.meter.add(queued, 2 * took);
+        state.disks.get_mut(&own)?.throughput.add(queued, 2 * took);
         Some(faster)
     }
 }
@@ -264,7 +262,7 @@ impl Drop for Turn<'_> {
             if self.is_done
                 && let Some(since) = disk.advanced_at.replace(now)
             {
-                disk.meter.add(unit.len.into(), now - since);
+                disk.throughput.add(unit.len.into(), now - since);
             }
             state.dispatch(|_, unit| unit.replicas.iter().any(|(other, _)| *other == id));
         }

@@ -1,4 +1,4 @@
-//! A UDP relay between one dialer and a server, which can delay datagrams, drop large ones and change its address.
+//! A UDP proxy between one dialer and a server, which can delay datagrams, drop large ones and change its address.
 
 use super::*;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,7 +6,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep_until};
 
-pub(super) struct Relay {
+pub(super) struct Proxy {
     /// The address to dial.
     pub(super) address: SocketAddr,
     len_max: AtomicUsize,
@@ -22,18 +22,18 @@ fn bind() -> Arc<UdpSocket> {
     Arc::new(UdpSocket::from_std(socket).unwrap())
 }
 
-impl Relay {
-    /// Relays to `server`, with `delay` in each direction.
-    pub(super) fn start(server: SocketAddr, delay: Duration) -> Arc<Relay> {
+impl Proxy {
+    /// Forwards to `server`, with `delay` in each direction.
+    pub(super) fn start(server: SocketAddr, delay: Duration) -> Arc<Proxy> {
         let outside = bind();
-        let relay = Arc::new(Relay {
+        let proxy = Arc::new(Proxy {
             address: outside.local_addr().unwrap(),
             len_max: AtomicUsize::new(usize::MAX),
             dropped: AtomicUsize::new(0),
             rebind: Notify::new(),
         });
-        tokio::spawn(Arc::clone(&relay).run(outside, server, delay));
-        relay
+        tokio::spawn(Arc::clone(&proxy).run(outside, server, delay));
+        proxy
     }
 
     /// Silently drops longer datagrams from now on.
@@ -70,7 +70,7 @@ impl Relay {
                 () = self.rebind.notified() => None,
                 Ok(len) = inside.recv(&mut reply) => Some((&outside, dialer, &reply[..len])),
                 Ok((len, from)) = outside.recv_from(&mut request) => {
-                    // The probes that accompany a handshake come from ports of their own, and are not relayed.
+                    // The probes that accompany a handshake come from ports of their own, and are not forwarded.
                     if request[1..].starts_with(&[0x1a, 0x2a, 0x3a, 0x4a]) {
                         continue;
                     }

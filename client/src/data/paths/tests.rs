@@ -1,11 +1,44 @@
-use super::reads::{ReadLoad, Ticket, Unit};
-use super::writes::WriteLoad;
+use super::read_queue::{ReadQueue, Ticket, Unit};
+use super::write_queue::WriteQueue;
+use super::{IoKind, Paths};
 use futures::FutureExt;
 use futures::future::join_all;
-use quarry_common::ids::{ChunkId, DiskId};
-use std::time::Duration;
+use quarry_common::ids::{ChunkId, DiskId, ServerId};
+use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
+
+const DISK: DiskId = DiskId(1);
+const SERVER: ServerId = ServerId(1);
+
+#[test]
+fn a_disk_that_fails_again_is_avoided_longer_and_one_success_clears_it() {
+    let mut paths = Paths::default();
+    let start = Instant::now();
+    let later = start + Duration::from_millis(500);
+    for kind in [IoKind::Read, IoKind::Write] {
+        paths.handle_failure(DISK, kind, start);
+        assert!(paths.cost(DISK, SERVER, start).is_failing);
+        assert!(!paths.cost(DISK, SERVER, later).is_failing);
+        paths.handle_failure(DISK, kind, start);
+        assert!(paths.cost(DISK, SERVER, later).is_failing);
+        paths.handle_success(DISK, kind);
+        assert!(!paths.cost(DISK, SERVER, start).is_failing);
+    }
+}
+
+#[test]
+fn a_readable_disk_may_still_be_full_and_fail_writes() {
+    let mut paths = Paths::default();
+    let now = Instant::now();
+    paths.handle_full(DISK, now);
+    paths.handle_failure(DISK, IoKind::Write, now);
+    for (kind, remains) in [(IoKind::Read, true), (IoKind::Write, false)] {
+        paths.handle_success(DISK, kind);
+        let cost = paths.cost(DISK, SERVER, now);
+        assert_eq!([cost.is_full, cost.is_failing], [remains; 2]);
+    }
+}
 
 fn unit(number: u32, disks: u32) -> Unit {
     Unit {
@@ -18,7 +51,7 @@ fn unit(number: u32, disks: u32) -> Unit {
 
 /// Reads 60 units from disks that take so many milliseconds for each, and returns the disk of each unit.
 async fn read(millis: [u64; 3]) -> Vec<usize> {
-    let (load, disks) = (&ReadLoad::default(), &millis.map(Mutex::new));
+    let (load, disks) = (&ReadQueue::default(), &millis.map(Mutex::new));
     join_all((0..60).map(|number| async move {
         let (disk, turn) = load.turn(Ticket::next(), unit(number, 3)).await.unwrap();
         let serving = async {
@@ -63,7 +96,7 @@ async fn a_hard_disk_reads_whole_runs() {
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_and_stuck_units_block_no_others() {
-    let load = ReadLoad::default();
+    let load = ReadQueue::default();
     let turn = || load.turn(Ticket::next(), unit(0, 1));
     let stuck = turn().await.unwrap();
     assert!(turn().now_or_never().is_none());
@@ -75,7 +108,7 @@ async fn cancelled_and_stuck_units_block_no_others() {
 #[tokio::test(start_paused = true)]
 async fn a_stripe_moves_only_if_later_ones_overtake_it_and_a_member_finishes_none() {
     for (others, moves) in [(None, false), (Some([1, 2]), false), (Some([2, 3]), true)] {
-        let load = WriteLoad::default();
+        let load = WriteQueue::default();
         let slow = load.begin(&[DiskId(1), DiskId(2)]);
         for members in others.iter().cycle().take(4) {
             let members = members.map(DiskId);
