@@ -37,8 +37,11 @@ pub enum ProbeOutcome {
     Failed(String),
     /// The probe proves nothing, for example because the disk is full or the peer runs an older release.
     Unknown,
-    /// The link has lately lost this percentage of its packets.
-    Lossy(u8),
+    /// The link works but loses packets. `took` is the whole time of one payload.
+    Lossy {
+        percentage: u8,
+        took: Duration,
+    },
     /// The link is broken, but another server relays its traffic.
     Relayed,
 }

@@ -17,6 +17,11 @@ const SLOW_MIN: Duration = Duration::from_millis(8);
 /// A server's other traffic excuses at most this factor, so that a busy cluster still notices a very slow link.
 const LOAD_FACTOR_MAX: f64 = 50.0;
 
+/// Congestion explains packet loss if a server moves this many payloads while a probe moves one. That rate is a second
+/// old, so it also does if most servers reply with such a delay.
+const CONGESTING_LOAD: f64 = 8.0;
+const QUEUED_AFTER: Duration = Duration::from_millis(20);
+
 /// If most servers reply later than this, timeouts show a lack of CPU and not a fault.
 const STRAINED_AFTER: Duration = Duration::from_millis(300);
 
@@ -53,7 +58,7 @@ pub(crate) fn symptom_of_link(outcome: &ProbeOutcome) -> Option<Symptom> {
         ProbeOutcome::Took(time) if *time < LINK_WAIT / 4 => {
             (*time >= SLOW_MIN).then_some(Symptom::Slow)
         }
-        ProbeOutcome::Lossy(_) => Some(Symptom::Slow),
+        ProbeOutcome::Lossy { .. } => Some(Symptom::Slow),
         ProbeOutcome::Unknown => None,
         _ => Some(Symptom::Fails),
     }
@@ -80,7 +85,7 @@ fn time_of(outcome: &ProbeOutcome) -> Option<Duration> {
         ProbeOutcome::Stalled => Some(DISK_WAIT),
         ProbeOutcome::Failed(_)
         | ProbeOutcome::Unknown
-        | ProbeOutcome::Lossy(_)
+        | ProbeOutcome::Lossy { .. }
         | ProbeOutcome::Relayed => None,
     }
 }
@@ -92,11 +97,25 @@ impl Examination {
             .filter_map(|(id, reply)| Some((*id, &reply.as_ref().ok()?.0)))
     }
 
+    /// The median delay of the servers' replies.
+    fn delay(&self) -> Option<Duration> {
+        quantile(self.servers.values().flatten().map(|(_, delay)| *delay), 2)
+    }
+
+    /// The traffic of the busiest of these servers during a probe that `took` so long, in payloads.
+    fn load(&self, servers: &[ServerId], took: Duration) -> f64 {
+        let rates = self
+            .replies()
+            .filter(|(id, _)| servers.contains(id))
+            .map(|(_, probe)| probe.bytes_per_second);
+        rates.max().unwrap_or(0) as f64 * took.as_secs_f64() / PAYLOAD_LEN as f64
+    }
+
     /// Whether a link works that does not lead to or from a part.
     pub(super) fn has_working_link_beside(&self, part: Component) -> bool {
         let servers = part.servers();
         self.links.iter().any(|((from, to), outcome)| {
-            matches!(outcome, ProbeOutcome::Took(_) | ProbeOutcome::Lossy(_))
+            matches!(outcome, ProbeOutcome::Took(_) | ProbeOutcome::Lossy { .. })
                 && !servers.contains(from)
                 && !servers.contains(to)
         })
@@ -118,7 +137,7 @@ impl Examination {
 
     /// `None` if the results prove nothing.
     pub(super) fn diagnose(&self) -> Option<Diagnosis> {
-        let delay = quantile(self.servers.values().flatten().map(|(_, delay)| *delay), 2);
+        let delay = self.delay();
         if delay > Some(STRAINED_AFTER)
             || (self.is_strained && delay.is_none_or(|delay| delay > PROMPT_WITHIN))
         {
@@ -234,19 +253,15 @@ impl Examination {
         if *outcome == ProbeOutcome::Relayed {
             return Some("no direct answer, so another server relays the traffic".to_owned());
         }
-        if let ProbeOutcome::Lossy(percentage) = outcome {
-            // Loss on all links comes from load.
+        if let ProbeOutcome::Lossy { percentage, took } = outcome {
             let is_singled_out = self.links.values().any(|other| time_of(other).is_some());
-            return (symptom == Symptom::Slow && is_singled_out)
+            let is_congested =
+                self.load(ends, *took) >= CONGESTING_LOAD || self.delay() > Some(QUEUED_AFTER);
+            return (symptom == Symptom::Slow && is_singled_out && !is_congested)
                 .then(|| format!("{percentage} % of the packets are lost"));
         }
         let took = time_of(outcome)?;
-        let rates = self
-            .replies()
-            .filter(|(id, _)| ends.contains(id))
-            .map(|(_, probe)| probe.bytes_per_second);
-        let load = rates.max().unwrap_or(0) as f64 * took.as_secs_f64() / PAYLOAD_LEN as f64;
-        let own = took.div_f64(load.clamp(1.0, LOAD_FACTOR_MAX));
+        let own = took.div_f64(self.load(ends, took).clamp(1.0, LOAD_FACTOR_MAX));
         let shows = own >= usual * SLOW_FACTOR
             && symptom_of_link(&ProbeOutcome::Took(own)) >= Some(symptom);
         shows.then(|| {

@@ -183,12 +183,23 @@ fn faulty_servers_are_evicted_while_min_members_are_left() {
 }
 
 #[test]
-fn loss_is_blamed_unless_every_link_has_it() {
-    let mut model = Model::new(3);
-    model.link = |_, to| if to == 3 { ProbeOutcome::Lossy(20) } else { took(1) };
-    assert_eq!(model.run(60), (vec![], vec![FaultKind::SlowLink]));
-    model.link = |_, _| ProbeOutcome::Lossy(20);
-    assert_eq!(model.run(60), (vec![], vec![]));
+fn loss_is_blamed_unless_congestion_explains_it() {
+    const LOSSY: ProbeOutcome = ProbeOutcome::Lossy {
+        percentage: 20,
+        took: Duration::from_millis(300),
+    };
+    let congestions: [fn(&mut Model); 3] = [
+        |model| model.link = |_, _| LOSSY,
+        |model| model.traffic = |id| if id == 3 { 8_000_000 } else { 0 },
+        |model| model.delay = Duration::from_millis(100),
+    ];
+    for congest in congestions {
+        let mut model = Model::new(3);
+        model.link = |_, to| if to == 3 { LOSSY } else { took(1) };
+        assert_eq!(model.run(60), (vec![], vec![FaultKind::SlowLink]));
+        congest(&mut model);
+        assert_eq!(model.run(60), (vec![], vec![]));
+    }
 }
 
 #[test]

@@ -1,14 +1,10 @@
 //! Runs the probes that the leader asks for. The leader compares the results, and draws the conclusions.
 
-mod loss;
-
-use self::loss::{LossEstimate, PACKETS_MIN, Packets};
 use crate::disk::Disk;
 use crate::disk::directory::watchdog::is_busy;
 use crate::node::caller::Caller;
 use crate::node::{Node, call_peer, unix_seconds};
 use bytes::Bytes;
-use quarry_common::identity::PeerName;
 use quarry_common::ids::{OpenNumber, ServerId};
 use quarry_common::machine::MachineId;
 use quarry_common::net::Peer;
@@ -31,6 +27,12 @@ use tokio::time::{Instant, timeout, timeout_at};
 /// The round trips that slow start needs for the payload.
 const ROUND_TRIPS: u32 = 5;
 
+/// The packets over which loss is measured. They are lost in bursts, and one payload is only a few of those.
+const LOSS_SAMPLE_PACKETS: u64 = 400;
+
+/// A link is lossy from this percentage on.
+const LOSSY_PERCENTAGE: u8 = 8;
+
 /// Beyond this many connections to other dataservers, those end that were not used for a minute or two.
 const CONNECTIONS_KEPT: usize = 32;
 const UNUSED_AFTER: Duration = Duration::from_secs(60);
@@ -41,7 +43,6 @@ pub(crate) struct Probes {
     /// Set unless the configuration has a host label.
     pub host_name: OnceLock<String>,
     bytes_per_second: AtomicU64,
-    losses: Mutex<BTreeMap<ServerId, LossEstimate>>,
     /// At most one per disk, so that a hung disk holds one thread.
     running: Mutex<BTreeMap<OpenNumber, Running>>,
 }
@@ -108,18 +109,13 @@ pub(crate) async fn answer(node: &Node, caller: Caller, probe: Probe) -> Result<
         (Caller::Metaserver(_), Probe::Link(to)) => {
             let outcome = match probe_link(node, to).await {
                 ProbeOutcome::Relayed => ProbeOutcome::Failed("no direct answer".to_owned()),
+                ProbeOutcome::Lossy { took, .. } => ProbeOutcome::Took(took),
                 outcome => outcome,
             };
             Ok(DataReply::ProbedLink(outcome))
         }
         (Caller::Metaserver(_), Probe::LinkInDetail(to)) => {
-            let mut outcome = probe_link(node, to).await;
-            if matches!(outcome, ProbeOutcome::Took(_)) {
-                outcome = lost_percentage(node, to)
-                    .await
-                    .map_or(outcome, ProbeOutcome::Lossy);
-            }
-            Ok(DataReply::ProbedLink(outcome))
+            Ok(DataReply::ProbedLink(probe_link(node, to).await))
         }
         (Caller::Dataserver(..), Probe::Payload(_)) => Ok(DataReply::Pong),
         _ => Err(Error::new(Code::WrongRole, "only servers may send probes")),
@@ -165,36 +161,39 @@ async fn probe_link(node: &Node, to: ServerId) -> ProbeOutcome {
     match timeout(LINK_WAIT, node.dataserver(to, &server.address)).await {
         Ok(Ok(peer)) if peer.connection.revision() < Revision::V5 => ProbeOutcome::Unknown,
         Ok(Ok(peer)) if peer.connection.is_relayed() => ProbeOutcome::Relayed,
-        Ok(Ok(peer)) => send_payload(&peer).await,
+        Ok(Ok(peer)) => send_and_count_losses(&peer).await,
         Ok(Err(error)) => ProbeOutcome::Failed(error.text),
         Err(_) => ProbeOutcome::Failed(format!("cannot resolve {}", server.address)),
     }
 }
 
-/// The recent packet loss on the way to a dataserver, if the link is lossy.
-async fn lost_percentage(node: &Node, to: ServerId) -> Option<u8> {
-    let peer = (node.dial).connected(&PeerName::dataserver(node.cluster, to))?;
-    let estimate = || {
-        let path = peer.connection.stats().path;
-        let total = Packets {
-            sent: path.sent_packets,
-            lost: path.lost_packets,
-        };
-        let mut losses = lock(&node.probes.losses);
-        let estimate = losses.entry(to).or_default();
-        (estimate.handle_probe(total), estimate.needs_packets())
-    };
-    let (percentage, needs_packets) = estimate();
-    if !needs_packets {
-        return percentage;
+/// Sends a payload, and further ones to measure the packet loss if it had any.
+async fn send_and_count_losses(peer: &Peer) -> ProbeOutcome {
+    let began = Instant::now();
+    let before = peer.connection.stats().path;
+    let sent = || peer.connection.stats().path.sent_packets - before.sent_packets;
+    let lost = || peer.connection.stats().path.lost_packets - before.lost_packets;
+    let first = send_payload(peer).await;
+    if lost() == 0 || !matches!(first, ProbeOutcome::Took(took) if took < LINK_WAIT / 4) {
+        return first;
     }
-    let sent = || peer.connection.stats().path.sent_packets;
-    let goal = sent() + PACKETS_MIN;
+    let mut payloads = 1;
     let sending = async {
-        while sent() < goal && matches!(send_payload(&peer).await, ProbeOutcome::Took(_)) {}
+        while sent() < LOSS_SAMPLE_PACKETS
+            && matches!(send_payload(peer).await, ProbeOutcome::Took(_))
+        {
+            payloads += 1;
+        }
     };
-    let _elapsed = timeout(LINK_WAIT / 2, sending).await;
-    estimate().0
+    let _elapsed = timeout_at(began + LINK_WAIT, sending).await;
+    let percentage = (100 * lost() / sent().max(1)).min(100) as u8;
+    if percentage < LOSSY_PERCENTAGE {
+        return first;
+    }
+    ProbeOutcome::Lossy {
+        percentage,
+        took: began.elapsed() / payloads,
+    }
 }
 
 async fn send_payload(peer: &Peer) -> ProbeOutcome {
