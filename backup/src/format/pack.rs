@@ -12,6 +12,7 @@ use super::keys::Keys;
 use super::record;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::machine::Machine;
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use zstd::bulk::{Compressor, Decompressor};
@@ -42,8 +43,15 @@ const LEVEL: i32 = 3;
 /// The maximum length of a blob.
 pub const BLOB_LEN_MAX: u32 = 16 << 20;
 
-/// A pack is full at this many bytes.
+/// A pack is full at this many bytes, if memory allows.
 const LEN_FULL: u64 = if cfg!(test) { 64 << 10 } else { 32 << 20 };
+
+/// A run holds about five packs at once, so one may take only one in this many parts of the memory.
+const MEMORY_PARTS: u64 = 32;
+
+/// No full pack is shorter than this, so a prune may merge those that are.
+pub(crate) const SHORT_LEN: u64 = LEN_FULL / 4;
+
 /// A pack is full at this many blobs.
 pub const SLOTS_FULL: usize = 1 << 16;
 
@@ -175,7 +183,8 @@ impl PackBuilder {
 
     /// Whether the pack is ready to upload.
     pub fn is_full(&self) -> bool {
-        self.len >= LEN_FULL || self.slots.len() >= SLOTS_FULL
+        let len_full = Machine::current().share(LEN_FULL, MEMORY_PARTS);
+        self.len >= len_full.max(SHORT_LEN) || self.slots.len() >= SLOTS_FULL
     }
 
     /// Adds a blob.

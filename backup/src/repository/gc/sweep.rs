@@ -2,6 +2,7 @@
 
 use crate::format::entry::Entry;
 use crate::format::ids::{BackupId, BlobId, PackId};
+use crate::format::pack::SHORT_LEN;
 use crate::repository::blobs::Blobs;
 use crate::repository::catalogue::{Index, examine, write_index_from, write_lost};
 use crate::repository::lookup::inventory::{Inventory, PackInfo};
@@ -19,8 +20,7 @@ use std::sync::Arc;
 /// A pack is repacked if less than `1 / NEEDED_PART` of it is live.
 const NEEDED_PART: u64 = 2;
 
-/// Packs shorter than this are merged when there are more than `SHORT_MAX` of them.
-const SHORT_LEN: u64 = if cfg!(test) { 16 << 10 } else { 8 << 20 };
+/// Packs shorter than [`SHORT_LEN`] are merged when there are more than this many.
 const SHORT_MAX: usize = 32;
 
 /// Index objects are merged if there are more than this.

@@ -8,6 +8,7 @@ use quarry_common::map::{DiskState, Pool};
 use quarry_common::wire::health::{
     Shortfall, available, awaits_reports, disks, is_out, is_replaced, lacks_replicas, used_percent,
 };
+use quarry_common::wire::meta::faults::cut_off_text;
 use quarry_common::wire::meta::{DiskStatus, Liveness, ServerStatus, Status};
 use std::collections::BTreeSet;
 
@@ -63,7 +64,11 @@ fn of_subsystems(cluster: &ClusterReport) -> impl Iterator<Item = &Condition> {
 
 fn check_metaservers(cluster: &ClusterReport, found: &mut Vec<Condition>) {
     for one in &cluster.metaservers {
-        if one.votes && one.standing.is_none() {
+        let is_its_link = |condition: &Condition| match condition {
+            Condition::Fault(fault) => fault.text.starts_with(&cut_off_text(one.id)),
+            _ => false,
+        };
+        if one.votes && one.standing.is_none() && !of_subsystems(cluster).any(is_its_link) {
             found.push(Condition::MetaserverDown {
                 server: one.id,
                 address: one.address.clone(),

@@ -1,7 +1,7 @@
 //! Keeps the failures that only their reporters can see, for the verdict. They never change the placement.
 
 use quarry_common::ids::ServerId;
-use quarry_common::wire::meta::faults::{Fault, FaultKind};
+use quarry_common::wire::meta::faults::{Fault, FaultKind, cut_off_text};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,8 @@ pub(crate) enum Complaint {
     Dataserver(ServerId),
     /// One follower cannot reach another.
     Metaserver(ServerId, ServerId),
+    /// A follower gets no log, because the leader reaches it only through a relay.
+    CutOff(ServerId),
     /// A client reaches this leader only through a relay.
     ClientRelayed(ServerId),
     /// A server reaches this leader only through a relay.
@@ -34,6 +36,7 @@ impl Complaint {
             // A client avoids the link for a minute.
             Complaint::Dataserver(_) => [4, 90],
             Complaint::Metaserver(..) => [8, 12],
+            Complaint::CutOff(_) => [2, 12],
             Complaint::ClientRelayed(_) | Complaint::ServerRelayed(_) => [4, 30],
         }
         .map(Duration::from_secs)
@@ -59,6 +62,7 @@ impl Complaints {
                 && match complaint {
                     Complaint::WritesFail(id) | Complaint::Dataserver(id) => is_sound(*id),
                     Complaint::Metaserver(..)
+                    | Complaint::CutOff(_)
                     | Complaint::ClientRelayed(_)
                     | Complaint::ServerRelayed(_) => true,
                 }
@@ -122,10 +126,17 @@ impl Complaints {
                         "the link from {reporters} to the leader, metaserver {id}, is broken, so other servers relay its traffic: check the firewalls and routes between them"
                     ),
                 ),
+                Complaint::CutOff(id) => (
+                    FaultKind::BrokenLink,
+                    format!(
+                        "{}, so it falls behind: check the firewalls and routes between them",
+                        cut_off_text(id)
+                    ),
+                ),
                 Complaint::Metaserver(from, to) => (
                     FaultKind::BrokenLink,
                     format!(
-                        "metaserver {from} cannot reach metaserver {to}, so they could not elect a leader: check the firewalls and routes between them"
+                        "metaserver {from} cannot reach metaserver {to}, so these two alone could not elect a leader: check the firewalls and routes between them"
                     ),
                 ),
             };

@@ -202,7 +202,8 @@ impl Examination {
         };
         let mut left = self.servers.len();
         loop {
-            let is_last_pair = self.is_whole_cluster && left == 2;
+            let has_relay = links.values().any(|link| *link == ProbeOutcome::Relayed);
+            let is_last_pair = self.is_whole_cluster && left == 2 && !has_relay;
             let case_against = |id: &ServerId| {
                 // The evidence, if all links in one direction have some.
                 let all = |is_outbound: bool| {
@@ -216,7 +217,7 @@ impl Examination {
                 let (mut inbound, outbound) = (all(false), all(true));
                 inbound.extend(self.servers[id].as_ref().err().cloned());
                 let witnesses = inbound.len() + outbound.len();
-                // No pipeline can go around the link between the only two hosts.
+                // Without a relay, no pipeline can go around the link between the only two hosts.
                 let is_proven =
                     inbound.len().max(outbound.len()) >= 2 || (is_last_pair && witnesses >= 2);
                 Some((witnesses, *id, inbound.into_iter().chain(outbound).next()?))

@@ -183,6 +183,14 @@ fn faulty_servers_are_evicted_while_min_members_are_left() {
 }
 
 #[test]
+fn a_relayed_link_between_the_last_two_dataservers_is_not_blamed_on_either() {
+    let mut model = Model::new(2);
+    model.link = |_, _| ProbeOutcome::Relayed;
+    assert_eq!(model.run(60), (vec![], vec![FaultKind::BrokenLink; 2]));
+    assert!(!(1..=2).any(|id| model.findings.suspects(ServerId(id))));
+}
+
+#[test]
 fn loss_is_blamed_unless_congestion_explains_it() {
     const LOSSY: ProbeOutcome = ProbeOutcome::Lossy {
         percentage: 20,

@@ -110,6 +110,12 @@ pub struct Fault {
     pub text: String,
 }
 
+/// The start of the text of a [`Fault`] that explains why a running metaserver does not answer the leader.
+#[doc(hidden)]
+pub fn cut_off_text(metaserver: ServerId) -> String {
+    format!("metaserver {metaserver} is running, but its link to the leader is broken")
+}
+
 /// The kinds of [`Fault`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum FaultKind {

@@ -149,14 +149,28 @@ impl ClusterService {
             tracing::warn!("this machine's clock is wrong: handing over to metaserver {follower}");
             return self.consensus.transfer_leader(follower).await;
         }
-        if !is_strained && !report.silent.is_empty() {
-            let down = self.silent_voters().await?;
-            for other in report.silent.into_iter().filter(|id| !down.contains(id)) {
-                self.faults().complaints.add(
-                    Complaint::Metaserver(follower, other),
-                    String::new(),
-                    now,
-                );
+        if is_strained {
+            return Ok(());
+        }
+        self.check_links(follower, &report.silent).await
+    }
+
+    /// Records the broken links between metaservers. `unheard` are the voters that do not answer `follower`.
+    async fn check_links(&self, follower: ServerId, unheard: &[ServerId]) -> Result<()> {
+        let silent = self.silent_voters().await?;
+        let complain = |complaint| {
+            (self.faults().complaints).add(complaint, String::new(), Instant::now());
+        };
+        for other in unheard.iter().filter(|id| !silent.contains(id)) {
+            complain(Complaint::Metaserver(follower, *other));
+        }
+        for id in silent {
+            let name = PeerName::metaserver(self.identity.name().cluster, id);
+            // One that answers by now has just started.
+            if self.dial.reaches_through_relay(&name).await
+                && self.silent_voters().await?.contains(&id)
+            {
+                complain(Complaint::CutOff(id));
             }
         }
         Ok(())

@@ -162,6 +162,14 @@ impl Site {
                 "{index} is named: {said:?}"
             );
         }
+        for index in (0..METASERVERS).filter(|index| network.is_metaserver_reachable(*index)) {
+            let subject = format!("metaserver {} (", index + 1);
+            let is_down = |line: &str| line.starts_with(&subject) && line.contains("start it");
+            ensure!(
+                !said.lines().any(is_down),
+                "a running metaserver is down: {said:?}"
+            );
+        }
         for (server, disk) in disks(&self.world.cluster.admin().status().await?) {
             let is_excused = network.may_be_down(server.server.0 as usize - 1);
             let is_up = disk.serves == Liveness::Up;

@@ -137,6 +137,12 @@ impl Network {
         2 * reached.count() > METASERVERS
     }
 
+    /// Whether all other metaservers reach the one of this index, so that it must not count as down.
+    pub fn is_metaserver_reachable(&self, index: usize) -> bool {
+        let own = Process::Metaserver(index);
+        (0..METASERVERS).all(|other| self.reaches(own, Process::Metaserver(other)))
+    }
+
     /// The dataservers that run and reach a majority of the metaservers.
     pub fn usable_dataservers(&self) -> Vec<usize> {
         let is_usable = |index: &usize| self.reaches_quorum(Process::Dataserver(*index));
