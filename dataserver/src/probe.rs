@@ -17,7 +17,7 @@ use quarry_common::wire::data::probe::{
 use quarry_common::wire::data::{DataReply, DataRequest};
 use quarry_common::wire::meta::workers::{Traffic, millis};
 use quarry_common::{Code, Error, Result, task};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -43,6 +43,8 @@ pub(crate) struct Probes {
     /// Set unless the configuration has a host label.
     pub host_name: OnceLock<String>,
     bytes_per_second: AtomicU64,
+    /// The dataservers to which the latest probe was lossy.
+    lossy: Mutex<BTreeSet<ServerId>>,
     /// At most one per disk, so that a hung disk holds one thread.
     running: Mutex<BTreeMap<OpenNumber, Running>>,
 }
@@ -161,20 +163,29 @@ async fn probe_link(node: &Node, to: ServerId) -> ProbeOutcome {
     match timeout(LINK_WAIT, node.dataserver(to, &server.address)).await {
         Ok(Ok(peer)) if peer.connection.revision() < Revision::V5 => ProbeOutcome::Unknown,
         Ok(Ok(peer)) if peer.connection.is_relayed() => ProbeOutcome::Relayed,
-        Ok(Ok(peer)) => send_and_count_losses(&peer).await,
+        Ok(Ok(peer)) => {
+            let was_lossy = lock(&node.probes.lossy).remove(&to);
+            let outcome = send_and_count_losses(&peer, was_lossy).await;
+            if matches!(outcome, ProbeOutcome::Lossy { .. }) {
+                lock(&node.probes.lossy).insert(to);
+            }
+            outcome
+        }
         Ok(Err(error)) => ProbeOutcome::Failed(error.text),
         Err(_) => ProbeOutcome::Failed(format!("cannot resolve {}", server.address)),
     }
 }
 
-/// Sends a payload, and further ones to measure the packet loss if it had any.
-async fn send_and_count_losses(peer: &Peer) -> ProbeOutcome {
+/// Sends a payload, and further ones to measure the packet loss if it had any. One payload can be lucky, so it does
+/// not clear a link that `was_lossy`.
+async fn send_and_count_losses(peer: &Peer, was_lossy: bool) -> ProbeOutcome {
     let began = Instant::now();
     let before = peer.connection.stats().path;
     let sent = || peer.connection.stats().path.sent_packets - before.sent_packets;
     let lost = || peer.connection.stats().path.lost_packets - before.lost_packets;
     let first = send_payload(peer).await;
-    if lost() == 0 || !matches!(first, ProbeOutcome::Took(took) if took < LINK_WAIT / 4) {
+    let works = matches!(first, ProbeOutcome::Took(took) if took < LINK_WAIT / 4);
+    if !works || (lost() == 0 && !was_lossy) {
         return first;
     }
     let mut payloads = 1;

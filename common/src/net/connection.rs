@@ -261,7 +261,8 @@ impl Connection {
     }
 
     /// Reports that a reply is late, which may mean that the link is broken.
-    pub(super) fn suspect(&self) {
+    #[doc(hidden)]
+    pub fn suspect(&self) {
         if let Some(check) = self.inner.on_suspicion.get() {
             check();
         }

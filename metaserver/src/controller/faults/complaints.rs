@@ -36,7 +36,7 @@ impl Complaint {
             // A client avoids the link for a minute.
             Complaint::Dataserver(_) => [4, 90],
             Complaint::Metaserver(..) => [8, 12],
-            Complaint::CutOff(_) => [2, 12],
+            Complaint::CutOff(_) => [0, 12],
             Complaint::ClientRelayed(_) | Complaint::ServerRelayed(_) => [4, 30],
         }
         .map(Duration::from_secs)

@@ -164,13 +164,14 @@ impl ClusterService {
         for other in unheard.iter().filter(|id| !silent.contains(id)) {
             complain(Complaint::Metaserver(follower, *other));
         }
-        for id in silent {
-            let name = PeerName::metaserver(self.identity.name().cluster, id);
-            // One that answers by now has just started.
-            if self.dial.reaches_through_relay(&name).await
-                && self.silent_voters().await?.contains(&id)
-            {
-                complain(Complaint::CutOff(id));
+        let members = self.consensus.members().into_iter();
+        for member in members.filter(|member| silent.contains(&member.id)) {
+            let name = PeerName::metaserver(self.identity.name().cluster, member.id);
+            // A failure or a suspicion starts the search for a relay, whose result the next report finds.
+            match self.dial.get(&name, &member.address).await {
+                Ok(peer) if peer.connection.is_relayed() => complain(Complaint::CutOff(member.id)),
+                Ok(peer) => peer.connection.suspect(),
+                Err(_) => {}
             }
         }
         Ok(())
