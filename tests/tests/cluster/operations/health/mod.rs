@@ -69,7 +69,7 @@ mod long {
             3, |site| faults::lose_metaservers(site, 2) => Critical("1 of 3 metaservers", "QuarryNoLeader");
         all_metaservers_are_lost: "The disks of all metaservers are lost",
             3, |site| faults::lose_metaservers(site, 3) => Critical("unreachable", "QuarryNoLeader");
-        dataserver_is_firewalled: "One link is broken, lossy or slow, or a running dataserver takes no writes",
+        dataserver_is_firewalled: "Links are broken, lossy or slow, or a running dataserver takes no writes",
             3, faults::drop_long_datagrams => Warning("dataserver 3", "QuarryProblem");
         disk_is_slow: "A disk is much slower than the others",
             3, |site| faults::slow_down(site, "dataserver-3", 600, &["--disk-timeout-seconds", "6"])
