@@ -33,9 +33,15 @@ use tokio_util::task::TaskTracker;
 const HEADER_WAIT: Duration = Duration::from_secs(10);
 
 /// Serves one connection until it ends. Its streams run in `tasks`, so that shutdown can wait for them.
-pub async fn connection(
+/// It relays nothing.
+pub async fn connection(node: Arc<Node>, connection: Connection, tasks: TaskTracker) {
+    connection_with_relay(node, None, connection, tasks).await
+}
+
+/// Serves a connection like [`connection`], and passes its tunnels to `relay`.
+pub(super) async fn connection_with_relay(
     node: Arc<Node>,
-    relay: Arc<Relay>,
+    relay: Option<Arc<Relay>>,
     connection: Connection,
     tasks: TaskTracker,
 ) {
@@ -52,7 +58,7 @@ pub async fn connection(
     let shares = node.users.connect(connection.peer());
     let issuer = Issuer::new(connection.clone(), caller, shares.clone(), tasks.clone());
     loop {
-        let (kind, send, recv) = match connection.accept_with(Some(&relay)).await {
+        let (kind, send, recv) = match connection.accept_with(relay.as_ref()).await {
             Ok(stream) => stream,
             Err(error) => {
                 tracing::debug!("{error}");

@@ -339,9 +339,9 @@ async fn accept(node: Arc<Node>, endpoint: Endpoint, tasks: TaskTracker) {
             let address = connection.remote_address().to_string();
             node.dial.suggest(connection.peer(), &address);
         }
-        let served = dispatch::connection(
+        let served = dispatch::connection_with_relay(
             Arc::clone(&node),
-            Arc::clone(&relay),
+            Some(Arc::clone(&relay)),
             connection,
             tasks.clone(),
         );
