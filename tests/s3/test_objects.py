@@ -139,8 +139,9 @@ def test_writes_obey_conditions(bucket: Bucket) -> None:
     with refused("NoSuchKey"):
         bucket.put("object", b"zero", IfMatch=etag(b"zero"))
     bucket.put("object", b"one", IfNoneMatch="*")
-    with refused("PreconditionFailed"):
+    with pytest.raises(ClientError, match="PreconditionFailed") as raised:
         bucket.put("object", b"two", IfNoneMatch="*")
+    assert raised.value.response["Error"]["Condition"] == "If-None-Match"
     bucket.put("object", b"three", IfMatch=etag(b"one"))
     with refused("PreconditionFailed"):
         bucket.put("object", b"four", IfMatch=etag(b"one"))

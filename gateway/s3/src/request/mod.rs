@@ -21,7 +21,7 @@ use crate::dispatch::Dispatcher;
 use crate::gateway::Gateway;
 use crate::xml;
 use cors::CrossOrigin;
-use http::header::AUTHORIZATION;
+use http::header::{AUTHORIZATION, HeaderName, IF_MATCH, IF_NONE_MATCH};
 use http::request::Parts;
 use http::{Method, Request, StatusCode};
 use s3s::config::{S3Config, StaticConfigProvider};
@@ -56,6 +56,7 @@ impl Pipeline {
     pub async fn answer(&self, request: Request<Body>) -> HttpResponse {
         let (head, body) = request.into_parts();
         let cross_origin = CrossOrigin::of(&self.gateway, &head).await;
+        let is_exclusive = is_exclusive_write(&head);
         let answered = match head.method {
             Method::OPTIONS => cross_origin.preflight(),
             Method::POST if form::is_form(&head.headers) => {
@@ -64,6 +65,9 @@ impl Pipeline {
             _ => self.authenticate(head, body).await,
         };
         let mut response = or_internal_error(answered.or_else(|error| error.to_http_response()));
+        if is_exclusive && response.status() == StatusCode::PRECONDITION_FAILED {
+            *response.body_mut() = key_exists().into_body();
+        }
         xml::preserve_returns(&mut response);
         cross_origin.annotate(response.headers_mut());
         response
@@ -124,6 +128,25 @@ impl Pipeline {
     async fn call(&self, head: Parts, body: Body) -> HttpResponse {
         or_internal_error(Box::pin(self.operations.call(Request::from_parts(head, body))).await)
     }
+}
+
+/// Whether a request writes an object, and `If-None-Match` is its only condition.
+fn is_exclusive_write(head: &Parts) -> bool {
+    let is_other =
+        |name: &HeaderName| name == IF_MATCH || name.as_str().starts_with("x-amz-copy-source-if-");
+    !head.method.is_safe()
+        && head.headers.contains_key(IF_NONE_MATCH)
+        && !head.headers.keys().any(is_other)
+}
+
+/// The refusal of an exclusive write. Clients recognize it by `Condition`, which the errors of s3s cannot carry.
+fn key_exists() -> HttpResponse {
+    let fields = [
+        ("Code", "PreconditionFailed"),
+        ("Message", "an object with this key already exists"),
+        ("Condition", "If-None-Match"),
+    ];
+    xml::response(StatusCode::PRECONDITION_FAILED, "Error", &fields)
 }
 
 /// Makes a client sign again for `region`.
