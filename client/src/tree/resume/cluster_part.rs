@@ -10,6 +10,7 @@ use crate::client::files::unnamed::PART_PREFIX;
 use crate::context::attr_of;
 use crate::file::Reader;
 use crate::meta::{expect_reply, unexpected};
+use futures::future::try_join_all;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{FileOffset, InodeId, Uid, Version};
 use quarry_common::wire::meta::{
@@ -25,8 +26,8 @@ const KEPT_SECONDS: u32 = 24 * 60 * 60;
 const RECORD: &[u8] = b"user.quarry.part";
 const FORMAT: u64 = 1;
 
-/// Of shorter chunks, only a sample is probed. A probe transfers one block.
-const PROBE_EVERY_LEN: u64 = 4 << 20;
+/// The extents that are probed concurrently. A probe transfers one block.
+const PROBES_AT_ONCE: usize = 32;
 
 /// A deleted file that holds the start of an upload.
 #[derive(Clone, Copy)]
@@ -198,26 +199,23 @@ impl<'a> Parts<'a> {
         self.share(part.inode, to, 0..len).await
     }
 
-    /// Checks that the chunks can still be read, because their disks may have been lost since.
+    /// Checks that every chunk can still be read, because its disks may have been lost since.
     async fn probe(&self, inode: InodeId, len: u64) -> Result<()> {
         let reader = Arc::new(Reader::new(
             self.client.clone(),
             inode,
             "the part of an earlier upload".to_owned(),
         )?);
-        let (mut at, mut unprobed) = (0, 0);
+        let mut at = 0;
         while at < len {
             let extents = self.client.extents(inode, FileOffset(at), len - at).await?;
-            at = extents.last().map_or(len, |last| last.offset.0 + last.len);
-            for extent in extents {
-                unprobed += extent.len;
-                if unprobed >= PROBE_EVERY_LEN {
-                    unprobed = 0;
-                    let read = reader.read_at(extent.offset.0 + extent.len - 1, 1);
-                    // The read has waited out an outage. The upload can still succeed on other disks.
-                    read.await
-                        .map_err(|error| Error::new(Code::Io, error.text))?;
-                }
+            let ends = Vec::from_iter(extents.iter().map(|extent| extent.offset.0 + extent.len));
+            at = ends.last().copied().unwrap_or(len);
+            for ends in ends.chunks(PROBES_AT_ONCE) {
+                let reads = ends.iter().map(|end| reader.read_at(end - 1, 1));
+                // The reads have waited out an outage. The upload can still succeed on other disks.
+                let read = try_join_all(Vec::from_iter(reads)).await;
+                read.map_err(|error| Error::new(Code::Io, error.text))?;
             }
         }
         Ok(())

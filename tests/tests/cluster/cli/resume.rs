@@ -2,10 +2,11 @@
 //!
 //! The library starts each transfer, and drops it at an exact point. The command line then runs it again.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use quarry_client::{Client, ClientFile, Transfer, TreeOptions, get_file, put_file};
 use quarry_common::wire::meta::{Read, ReadReply};
 use quarry_tests::cluster::Sandbox;
+use quarry_tests::damage::replicas;
 use std::fs::{self, File};
 use std::future::poll_fn;
 use std::os::unix::fs::FileExt;
@@ -57,12 +58,13 @@ fn in_session<T>(sandbox: &Sandbox, body: impl AsyncFnOnce(&Client) -> Result<T>
 
 fn interrupt<T>(
     sandbox: &Sandbox,
+    offset: u64,
     start: impl AsyncFnOnce(&Client, &Transfer) -> quarry_common::Result<T>,
 ) -> Result<()> {
     in_session(sandbox, async |client| {
         let transfer = Transfer::new(TreeOptions::default(), Arc::default());
         let mut running = Box::pin(start(client, &transfer));
-        let is_due = || transfer.progress().bytes.load(Ordering::Relaxed) >= INTERRUPTED_AT;
+        let is_due = || transfer.progress().bytes.load(Ordering::Relaxed) >= offset;
         let ended = poll_fn(|context| match running.as_mut().poll(context) {
             Poll::Pending if is_due() => Poll::Ready(None),
             polled => polled.map(Some),
@@ -73,8 +75,12 @@ fn interrupt<T>(
 }
 
 fn interrupt_put(sandbox: &Sandbox) -> Result<()> {
+    interrupt_put_at(sandbox, INTERRUPTED_AT)
+}
+
+fn interrupt_put_at(sandbox: &Sandbox, offset: u64) -> Result<()> {
     let from = sandbox.path("dir/file");
-    interrupt(sandbox, async |client, transfer| {
+    interrupt(sandbox, offset, async |client, transfer| {
         put_file(client, &from, b"/home/anna/dir/file", transfer).await
     })
 }
@@ -82,7 +88,7 @@ fn interrupt_put(sandbox: &Sandbox) -> Result<()> {
 fn interrupt_get(sandbox: &Sandbox) -> Result<()> {
     fs::create_dir_all(sandbox.path("back"))?;
     let to = sandbox.path("back/file");
-    interrupt(sandbox, async |client, transfer| {
+    interrupt(sandbox, INTERRUPTED_AT, async |client, transfer| {
         get_file(client, b"/home/anna/dir/file", &to, transfer).await
     })
 }
@@ -123,6 +129,27 @@ fn an_upload_resumes_where_undelete_is_off() -> Result<()> {
     ensure!(resumes(&sandbox, "sync dir quarry:///home/anna/dir")?);
     run(&sandbox, "check dir /home/anna/dir")?;
     ensure!(!has_parts(&sandbox)?);
+    sandbox.end()
+}
+
+#[test]
+fn an_upload_starts_again_if_any_chunk_of_its_part_is_lost() -> Result<()> {
+    let mut sandbox = start_sandbox()?;
+    // The holes make the chunks short.
+    let file = File::create(sandbox.path("dir/file"))?;
+    for number in 0..140 {
+        file.write_all_at(&vec![number + 1; 1 << 20], u64::from(number) << 21)?;
+    }
+    interrupt_put_at(&sandbox, 2 * INTERRUPTED_AT)?;
+    sandbox.dev.stop()?;
+    let replicas = replicas(&sandbox.dev.dir().join("dataserver-1/disk-1"))?;
+    let lost = replicas.values().next().context("no chunk")?;
+    fs::remove_file(&lost.path)?;
+    sandbox.dev.start_again()?;
+    let log = run(&sandbox, "put dir/file /home/anna/dir")?;
+    ensure!(log.contains("cannot use the part"), "{log}");
+    run(&sandbox, "get /home/anna/dir/file back")?;
+    ensure!(fs::read(sandbox.path("back"))? == fs::read(sandbox.path("dir/file"))?);
     sandbox.end()
 }
 
