@@ -167,8 +167,22 @@ fn add(filter: &mut Filter, pattern: &[u8], includes: bool) -> Result<()> {
         );
         return Err(UsageError::new(text).into());
     }
+    if let Some(text) = missing_space(pattern, includes) {
+        value::note(&text);
+    }
     filter.add(pattern, includes);
     Ok(())
+}
+
+/// A note for a pattern such as `+keep`, which names files that start with the sign, as in rsync.
+fn missing_space(pattern: &[u8], includes: bool) -> Option<String> {
+    let (sign, verb) = if includes { ("-", "exclude") } else { ("+", "keep") };
+    let rest = pattern.strip_prefix(sign.as_bytes())?;
+    let rest = escaped(Some(rest).filter(|rest| !matches!(rest, [] | [b' ', ..]))?);
+    Some(format!(
+        "the pattern '{sign}{rest}' matches names that start with '{sign}': write '{sign} {rest}' to {verb} '{rest}', or \
+         '\\{sign}{rest}' to hide this note"
+    ))
 }
 
 /// The first few rules of a filter, for one line of text.
@@ -229,6 +243,17 @@ mod tests {
                 .filter(|name| filter(name.as_bytes(), false));
             assert_eq!(excluded.collect::<String>(), expected, "{flags}");
         }
+    }
+
+    #[test]
+    fn a_sign_without_its_space_gets_a_note() {
+        let note = missing_space(b"+a", false).unwrap();
+        assert!(note.contains("write '+ a' to keep 'a'"), "{note}");
+        assert!(missing_space(b"-a", true).is_some());
+        for pattern in ["+ a", "+", "-a", r"\+a"] {
+            assert_eq!(missing_space(pattern.as_bytes(), false), None, "{pattern}");
+        }
+        assert!(Filter::of([&br"\+a"[..]]).excludes(b"+a", false));
     }
 
     #[test]
