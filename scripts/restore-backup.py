@@ -5,9 +5,10 @@
     scripts/restore-backup.py REPOSITORY DEST        # a local directory (copy it there first); its newest backup; a new directory
     scripts/restore-backup.py REPOSITORY:ID DEST     # another backup
 
-QUARRY_BACKUP_PASSWORD has the password, if there is one. Files, directories, links, modes, times and attributes of users come back, and owners
-if root does it. The exit code is 3 if the backup is incomplete.
+QUARRY_BACKUP_PASSWORD has the password, if there is one. Files, directories, links, modes, ACLs, times and attributes of users come back, and
+owners if root does it. The exit code is 3 if the backup is incomplete.
 """
+import errno
 import os
 import re
 import struct
@@ -160,7 +161,7 @@ class Repository:
         return (self.blob(name) if name else length for name, length in spans)
 
     def restore(self, directory, path, files):
-        os.mkdir(path)
+        os.mkdir(path, 0o700)
         reader = Reader(b"".join(self.pieces(directory["contents"])))
         while reader.at < len(reader.data):
             reader.version()
@@ -187,6 +188,23 @@ class Repository:
         finish(directory, path)
 
 
+ACCESS_ACL, DEFAULT_ACL = b"system.posix_acl_access", b"system.posix_acl_default"
+
+
+def restore_acls(xattrs: dict[bytes, bytes], path: bytes) -> bool:
+    """Replaces the ACLs that a new entry has inherited with those in `xattrs`. Returns whether that has worked."""
+    for name in (ACCESS_ACL, DEFAULT_ACL):
+        try:
+            if name in xattrs:
+                os.setxattr(path, name, xattrs[name])
+            else:
+                os.removexattr(path, name)
+        except OSError as error:
+            if name in xattrs or error.errno not in (errno.ENODATA, errno.ENOTSUP):
+                return False
+    return True
+
+
 def finish(entry, path):
     for name, value in entry["xattrs"]:
         if name.startswith(b"user."):
@@ -196,6 +214,15 @@ def finish(entry, path):
         os.chown(path, *owner)
     elif (os.stat(path).st_uid, os.stat(path).st_gid) != owner:
         mode &= 0o1777  # it would run as somebody else
+    xattrs = dict(entry["xattrs"])
+    has_group = os.stat(path).st_gid == entry["gid"]
+    if not restore_acls(xattrs if has_group else {}, path) or (ACCESS_ACL in xattrs and not has_group):
+        print(f"warning: only the owner has access, because the ACL cannot be restored: {path!r}", file=sys.stderr)
+        mode &= 0o7700
+    elif not has_group:
+        # Either group may have members who are not in the other.
+        shared = mode >> 3 & mode & 0o7
+        mode = mode & 0o7700 | shared << 3 | shared
     os.chmod(path, mode)
     os.utime(path, ns=(entry["mtime"], entry["mtime"]))
 

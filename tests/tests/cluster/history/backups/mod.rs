@@ -139,6 +139,7 @@ scenarios! {
     // Where a scenario has two steps, the second uses the files of the first.
     other_users_back_up_and_a_cluster_holds_a_repository: others(&world).and_then(|()| in_a_cluster(&world));
     a_second_implementation_restores_and_keys_unlock: another_program_restores_it(&world).and_then(|()| a_key_opens_it(&world));
+    a_second_implementation_restores_acls: another_program_restores_acls(&world);
     a_scheduled_backup_ends_with_its_metaserver: a_killed_metaserver_leaves_no_process(&world);
 }
 
@@ -512,6 +513,29 @@ fn another_program_restores_it(world: &World) -> Result<()> {
         "{said}"
     );
     Ok(())
+}
+
+/// The mode of a file with an ACL holds the mask, so without the ACL its group would get those rights.
+fn another_program_restores_acls(world: &World) -> Result<()> {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/restore-backup.py");
+    world.dev.ok(["mkdir", "/acls"])?;
+    world.dev.ok(["put", "/etc/passwd", "/acls/file"])?;
+    world.dev.ok(["chmod", "600", "/acls/file"])?;
+    world.dev.ok(["acl", "set", "user:1500:rw", "/acls/file"])?;
+    let target = world.at("acls")?;
+    ok(&mut world.backup(&["init", &target]))?;
+    ok(&mut world.backup(&["create", "/acls", &target]))?;
+    let (by_quarry, by_script) = (world.at("acls by quarry")?, world.at("acls by script")?);
+    ok(&mut world.backup(&["restore", &target, &by_quarry]))?;
+    ok(tool("python3")?.args([utf8(&script)?, &target, &by_script]))?;
+    let acl_in = |top: &str| -> Result<Vec<u8>> {
+        let mut value = [0; 256];
+        let name = "system.posix_acl_access";
+        let len = rustix::fs::getxattr(format!("{top}/file"), name, &mut value[..])?;
+        Ok(value[..len].to_vec())
+    };
+    ensure!(acl_in(&by_script)? == acl_in(&by_quarry)?);
+    assert_same(Path::new(&by_quarry), Path::new(&by_script))
 }
 
 /// The key file from `init` replaces the password. Without either, the repository is unreadable.
