@@ -2,11 +2,13 @@
 
 use crate::create::{Created, Request, create_with};
 use crate::format::running::Task;
-use crate::repository::gc::{Directory, PrunePolicy, prune, prune_for, repair_configuration};
+use crate::repository::gc::{
+    Directory, PrunePolicy, Schedules, prune, prune_for, repair_configuration,
+};
 use crate::repository::run::Run;
 use crate::repository::{Repository, is_full};
 use quarry_client::{Client, SnapshotSelector, escaped};
-use quarry_common::error::Result;
+use quarry_common::error::{Code, Result};
 use quarry_common::filter::Filter;
 use quarry_common::wire::meta::backups::{Job, Outcome};
 use std::sync::Arc;
@@ -55,11 +57,8 @@ pub async fn run(repository: &Arc<Repository>, client: &Client, job: &Job) -> Re
                     path: job.path.clone(),
                 }),
             };
-            let pruned = prune_for(repository, Some(&policy), Some(&job.origin), false).await;
-            pruned
-                .and(policy.retention.zone())
-                .map(drop)
-                .map_err(|error| error.context("cannot remove old backups"))
+            let pruned = apply_rule(repository, client, job, &policy, &mut warnings).await;
+            pruned.map_err(|error| error.context("cannot remove old backups"))
         }
         None => repair_configuration(repository).await,
     };
@@ -68,4 +67,36 @@ pub async fn run(repository: &Arc<Repository>, client: &Client, job: &Job) -> Re
         is_incomplete: !manifest.is_whole(),
         warnings,
     })
+}
+
+/// Prunes by the rule of a job, unless its schedule has been changed, moved or removed while the backup ran.
+async fn apply_rule(
+    repository: &Arc<Repository>,
+    client: &Client,
+    job: &Job,
+    policy: &PrunePolicy,
+    warnings: &mut Vec<String>,
+) -> Result<()> {
+    let present = match client.schedules(Some(&job.path)).await {
+        Err(error) if error.code == Code::NotFound => Vec::new(),
+        present => present?,
+    };
+    let rules = present
+        .into_iter()
+        .map(|(_, schedule)| (schedule.number, schedule.plan.keep_backups));
+    let schedules = Schedules {
+        own: job.origin.clone(),
+        rules: rules.collect(),
+    };
+    if schedules.rules.get(&job.origin.number) == Some(&job.origin.keep) {
+        let (_, decision) = prune_for(repository, Some(policy), Some(&schedules), false).await?;
+        if let Some(newest) = decision.damaged.last() {
+            warnings.push(format!(
+                "the repository has lost data that its backups need ({} in all, the newest is {newest}): run 'quarry \
+                 backup verify' for details, and forget those that you give up",
+                decision.damaged.len()
+            ));
+        }
+    }
+    policy.retention.zone().map(drop)
 }

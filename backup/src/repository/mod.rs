@@ -32,12 +32,12 @@ pub(crate) mod tree_copies;
 pub mod writer;
 
 use crate::format::configuration::Configuration;
-use crate::format::ids::BackupId;
+use crate::format::ids::{BackupId, is_hex};
 use crate::format::keys::Keys;
 use crate::format::manifest::Manifest;
 use crate::format::record;
 use crate::format::running::{GARBAGE_VERSION, Garbage};
-use crate::store::Store;
+use crate::store::{Object, Store};
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ClusterId, InodeId};
@@ -173,6 +173,16 @@ impl Repository {
     pub(crate) async fn read<T: DeserializeOwned>(&self, name: &str, version: u8) -> Result<T> {
         let bytes = self.store.get(name, None).await?;
         record::read(&self.keys, name, version, &bytes).map_err(|error| error.context(name))
+    }
+
+    /// Lists the index objects. The folder may also hold another program's files, which are never deleted.
+    pub(crate) async fn index_objects(&self) -> Result<Vec<Object>> {
+        let mut objects = self.store.list(INDEX).await?;
+        objects.retain(|object| {
+            let (run, suffix) = object.name.rsplit_once('-').unwrap_or_default();
+            BackupId::parse(run).is_some() && is_hex(suffix, 8)
+        });
+        Ok(objects)
     }
 
     /// The ids of all stored backups, including forgotten ones, in start order.

@@ -258,7 +258,9 @@ impl Repository {
     /// # Errors
     /// Store errors.
     pub async fn garbage(self: &Arc<Self>) -> Result<Vec<GarbageList>> {
-        let objects = self.store.list(GARBAGE).await?;
+        let mut objects = self.store.list(GARBAGE).await?;
+        // A prune deletes a damaged list, so another program's file must not pass for one.
+        objects.retain(|object| BackupId::parse(&object.name).is_some());
         let read = each(objects, AT_ONCE, |object| {
             let repository = self.clone();
             async move {

@@ -4,6 +4,7 @@ mod access;
 mod reserve;
 
 use super::{Object, Pending, Store};
+use crate::format::ids::is_hex;
 use crate::repository::{DAMAGED, GARBAGE, RUNNING};
 use access::Access;
 use bytes::Bytes;
@@ -136,7 +137,8 @@ fn unfinished_name() -> String {
 fn tidy(unfinished: &Path) -> io::Result<()> {
     for entry in fs::read_dir(unfinished)? {
         let entry = entry?;
-        if entry.file_name().len() != unfinished_name().len() {
+        let name = entry.file_name();
+        if !is_hex(&name.to_string_lossy(), unfinished_name().len()) {
             continue;
         }
         let modified = entry.metadata().and_then(|meta| meta.modified());
@@ -306,6 +308,30 @@ mod tests {
         assert_eq!(error.code, Code::NotFound, "{error}");
         let left = fs::read_dir(folder.path().join("new/one/unfinished")).unwrap();
         assert_eq!(left.count(), 0);
+    }
+
+    #[tokio::test]
+    async fn only_the_stores_own_leftovers_are_deleted() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Directory::new(folder.path());
+        let names = [
+            "unfinished/0123456789abcdef",
+            "unfinished/thesis-draft.tex",
+            "reserve/0",
+        ];
+        let paths = names.map(|name| folder.path().join(name));
+        for path in &paths {
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "mine").unwrap();
+            let file = File::open(path).unwrap();
+            file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        }
+        store.create("repository.toml", Bytes::new()).await.unwrap();
+        store.create("a/b", Bytes::new()).await.unwrap();
+        store.remove("a/b").await.unwrap();
+        while reserve::release(folder.path()) {}
+        let is_intact = |path| fs::read(path).is_ok_and(|bytes| bytes == b"mine");
+        assert_eq!(paths.map(is_intact), [false, true, true]);
     }
 
     #[tokio::test]

@@ -12,7 +12,7 @@ use crate::repository::series::{Backup, Series, by_age};
 use crate::repository::{Repository, is_archived};
 use quarry_client::escaped;
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::ClusterId;
+use quarry_common::ids::{ClusterId, Version};
 use quarry_common::retention::Retention;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::backups::{Origin, scheduled_time};
@@ -77,6 +77,8 @@ pub struct Decision {
     pub reasons: Reasons,
     /// The number of backups that stay although newer ones fill the rule, by directory and reason.
     pub surplus: BTreeMap<(Vec<u8>, &'static str), u64>,
+    /// The backups that stay although the repository has lost data that they need, oldest first.
+    pub damaged: Vec<BackupId>,
 }
 
 /// How much of its snapshot a backup can restore, from the worst to the best.
@@ -122,11 +124,22 @@ impl Quality<'_> {
     }
 }
 
-/// The backups that the rule of a schedule applies to: its own, and those of schedules whose latest rule is the same.
-/// `backups` is ordered oldest first.
-fn governed(schedule: &Origin, backups: &[Backup]) -> HashSet<BackupId> {
+/// The schedules of a directory, one of which prunes its backups.
+#[derive(Clone, Debug)]
+pub struct Schedules {
+    /// The schedule that prunes.
+    pub own: Origin,
+    /// The present rule of each schedule, by its number.
+    pub rules: HashMap<Version, Option<String>>,
+}
+
+/// The backups that the rule of a schedule applies to: its own, and those of schedules whose rule is the same. A removed
+/// schedule has the rule of its last backup. `backups` is ordered oldest first.
+fn governed(schedules: &Schedules, backups: &[Backup]) -> HashSet<BackupId> {
+    let schedule = &schedules.own;
     let origins = backups.iter().filter_map(|(_, one)| one.notes()?.origin);
-    let rules: HashMap<_, _> = origins.map(|origin| (origin.number, origin.keep)).collect();
+    let mut rules: HashMap<_, _> = origins.map(|origin| (origin.number, origin.keep)).collect();
+    rules.extend(schedules.rules.clone());
     let is_governed = |(_, manifest): &&Backup| match manifest.notes() {
         Some(notes) => notes.origin.is_some_and(|own| {
             own.number == schedule.number || rules[&own.number] == schedule.keep
@@ -148,7 +161,7 @@ fn governed(schedule: &Origin, backups: &[Backup]) -> HashSet<BackupId> {
 pub(super) async fn decide(
     repository: &Arc<Repository>,
     keep: Option<&PrunePolicy>,
-    schedule: Option<&Origin>,
+    schedule: Option<&Schedules>,
 ) -> Result<Decision> {
     let mut backups = Vec::new();
     for listed in repository.backups().await? {
@@ -206,6 +219,9 @@ pub(super) async fn decide(
         });
         decision.reasons.extend(kept);
     }
+    let expired = HashSet::from_iter(decision.expired());
+    decision.damaged = damaged.difference(&expired).cloned().collect();
+    decision.damaged.sort_unstable();
     Ok(decision)
 }
 

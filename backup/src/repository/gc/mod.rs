@@ -56,16 +56,15 @@ use expiry::decide;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::task::BoxFuture;
 use quarry_common::time::Nanos;
-use quarry_common::wire::meta::backups::Origin;
 use std::collections::HashSet;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 use sweep::{Sweep, roots};
 
-#[doc(hidden)]
-pub use expiry::Decision;
 pub use expiry::{BackupPreview, Directory, DirectoryPreview, PrunePolicy};
+#[doc(hidden)]
+pub use expiry::{Decision, Schedules};
 
 /// How long garbage packs are kept before deletion.
 const GRACE: Duration = Duration::from_secs(24 * 3_600);
@@ -146,7 +145,7 @@ pub async fn prune(
 pub fn prune_for<'a>(
     repository: &'a Arc<Repository>,
     keep: Option<&'a PrunePolicy>,
-    schedule: Option<&'a Origin>,
+    schedule: Option<&'a Schedules>,
     now: bool,
 ) -> BoxFuture<'a, Result<(PruneReport, Decision)>> {
     Box::pin(async move {
@@ -167,7 +166,7 @@ async fn with_space<T, F: Future<Output = Result<T>>>(
         Err(error) if is_full(&error) && !repository.store.can_archive() => {}
         written => return written,
     }
-    for object in repository.store.list(INDEX).await? {
+    for object in repository.index_objects().await? {
         let name = format!("{INDEX}/{}", object.name);
         repository.store.remove(&name).await?;
     }
@@ -177,7 +176,7 @@ async fn with_space<T, F: Future<Output = Result<T>>>(
 async fn collect(
     run: &Run,
     keep: Option<&PrunePolicy>,
-    schedule: Option<&Origin>,
+    schedule: Option<&Schedules>,
     now: bool,
 ) -> Result<(PruneReport, Decision)> {
     let repository = &run.repository;

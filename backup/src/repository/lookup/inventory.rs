@@ -131,7 +131,7 @@ async fn list_packs(repository: &Repository, folder: &str) -> Result<HashMap<Pac
 }
 
 async fn read_indexes(repository: &Arc<Repository>, loading: &Arc<Mutex<Loading>>) -> Result<()> {
-    let objects = repository.store.list(INDEX).await?;
+    let objects = repository.index_objects().await?;
     let read = each(objects, INDEXES_AT_ONCE, |object| {
         let (repository, loading) = (repository.clone(), loading.clone());
         async move {

@@ -1,6 +1,7 @@
 //! Tests backups of synthetic directories on an in-memory store, with a failure injected at every call, damaged
 //! objects, and concurrent runs.
 
+mod foreign;
 mod limits;
 mod retention;
 pub(crate) mod trees;

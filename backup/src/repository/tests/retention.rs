@@ -3,7 +3,7 @@
 use super::*;
 use crate::format::manifest::{Notes, Unread};
 use crate::format::settings::{self, Settings};
-use crate::repository::gc::prune_for;
+use crate::repository::gc::{Schedules, prune_for};
 use quarry_common::filter::Filter;
 use quarry_common::wire::meta::backups::{Origin, scheduled_name};
 
@@ -15,8 +15,16 @@ fn origin(number: u64, keep: &str, is_extra: bool) -> Origin {
     }
 }
 
+/// A schedule with the rule `2d`, whose directory has no other.
+fn alone(number: u64) -> Schedules {
+    Schedules {
+        own: origin(number, "2d", false),
+        rules: [(Version(number), Some("2d".into()))].into(),
+    }
+}
+
 /// Makes one backup a day as the words describe it, and returns the days that the rule `2d` keeps.
-async fn kept(days: &str, schedule: Option<&Origin>) -> Vec<usize> {
+async fn kept(days: &str, schedule: Option<&Schedules>) -> Vec<usize> {
     let (_, repository) = new(None).await;
     let mut ids = Vec::new();
     for (day, words) in (1..).zip(days.split(',')) {
@@ -74,7 +82,7 @@ async fn worse_backups_displace_no_better_ones_and_do_not_pile_up() {
 }
 
 #[tokio::test]
-async fn a_damaged_backup_displaces_no_intact_one() {
+async fn a_damaged_backup_is_reported_and_displaces_no_intact_one() {
     let (memory, repository) = new(None).await;
     back_up(&repository, &tree(1, 2, 20_000)).await.unwrap();
     let (newer, _) = back_up(&repository, &tree(2, 2, 20_000)).await.unwrap();
@@ -83,13 +91,13 @@ async fn a_damaged_backup_displaces_no_intact_one() {
         only: None,
     };
     memory.remove_behind(&first_pack(&repository, &newer).await);
-    assert_eq!(
-        prune(&repository, Some(&keep), false)
-            .await
-            .unwrap()
-            .forgotten,
-        []
-    );
+    // The first prune removes the lost pack from the index, and the second must still know.
+    for _ in 0..2 {
+        let pruned = prune_for(&repository, Some(&keep), None, false).await;
+        let (report, decision) = pruned.unwrap();
+        assert_eq!(report.forgotten, []);
+        assert_eq!(decision.damaged, std::slice::from_ref(&newer));
+    }
 }
 
 #[tokio::test]
@@ -112,18 +120,28 @@ async fn an_upgrade_forgets_nothing_that_the_last_release_kept() {
 #[tokio::test]
 async fn a_schedule_leaves_the_backups_of_people_and_of_other_rules() {
     let days = "released, whole, other, released auto, twin, own, own, own";
-    assert_eq!(
-        kept(days, Some(&origin(1, "2d", false))).await,
-        [0, 1, 2, 6, 7]
-    );
-    let schedule = origin(1, "2d", false);
+    assert_eq!(kept(days, Some(&alone(1))).await, [0, 1, 2, 6, 7]);
+    let schedule = alone(1);
     assert_eq!(
         kept("twin, changed, own, own", Some(&schedule)).await,
         [0, 1, 2, 3]
     );
-    let added_later = origin(Nanos(2 * DAY).micros(), "2d", false);
+    let added_later = alone(Nanos(2 * DAY).micros());
     assert_eq!(
         kept("released auto, twin, twin, twin", Some(&added_later)).await,
         [0, 2, 3]
     );
+}
+
+#[tokio::test]
+async fn a_changed_rule_protects_its_backups_before_its_schedule_runs_again() {
+    let mut schedules = alone(1);
+    for (rule, expected) in [
+        (Some("2d"), &[1, 2][..]),
+        (Some("9y"), &[0, 1, 2]),
+        (None, &[0, 1, 2]),
+    ] {
+        schedules.rules.insert(Version(2), rule.map(String::from));
+        assert_eq!(kept("twin, own, own", Some(&schedules)).await, expected);
+    }
 }

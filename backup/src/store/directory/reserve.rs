@@ -19,9 +19,13 @@ const PIECES: usize = 8;
 /// In total, enough for a garbage list of about 10,000 packs.
 const PIECE_LEN: u64 = 64 << 10;
 
+/// The paths of the pieces, except those that another program's file has taken.
 fn pieces(root: &Path) -> impl Iterator<Item = PathBuf> {
     let folder = root.join(FOLDER);
-    (0..PIECES).map(move |number| folder.join(number.to_string()))
+    let is_foreign = |meta: fs::Metadata| !meta.is_file() || ![0, PIECE_LEN].contains(&meta.len());
+    (0..PIECES)
+        .map(move |number| folder.join(number.to_string()))
+        .filter(move |path| !path.symlink_metadata().is_ok_and(is_foreign))
 }
 
 /// Creates the pieces that are missing. The folder must exist.
