@@ -184,7 +184,8 @@ async fn send_and_count_losses(peer: &Peer, was_lossy: bool) -> ProbeOutcome {
     let sent = || peer.connection.stats().path.sent_packets - before.sent_packets;
     let lost = || peer.connection.stats().path.lost_packets - before.lost_packets;
     let first = send_payload(peer).await;
-    let works = matches!(first, ProbeOutcome::Took(took) if took < LINK_WAIT / 4);
+    // A narrow link has no bandwidth to spare, and its time says more than its loss.
+    let works = matches!(first, ProbeOutcome::Took(_)) && began.elapsed() < LINK_WAIT / 4;
     if !works || (lost() == 0 && !was_lossy) {
         return first;
     }

@@ -150,9 +150,9 @@ impl DataLink {
         }
     }
 
-    /// Completes when a write should start again at another head, because the path to this one is slow. `is_busy` says
-    /// whether the writer waits for the pipeline.
-    pub(super) async fn slow_path(&self, target: &Target, is_busy: impl Fn() -> bool) {
+    /// Completes when a write should start again at another head, because the path to this one is slow. `pending`
+    /// counts the bytes that are not acknowledged, and is 0 unless the writer waits for the pipeline.
+    pub(super) async fn slow_path(&self, target: &Target, pending: impl Fn() -> u64) {
         let began = Instant::now();
         let window = CHECK_EVERY * SLOW_AFTER_CHECKS;
         sleep(CHECK_EVERY).await;
@@ -160,7 +160,7 @@ impl DataLink {
             let before = self.transport.moved(&target.head);
             for _ in 0..SLOW_AFTER_CHECKS {
                 sleep(CHECK_EVERY).await;
-                if !is_busy() {
+                if pending() == 0 {
                     continue 'measuring;
                 }
             }
@@ -171,6 +171,8 @@ impl DataLink {
                 && self
                     .paths()
                     .handle_slow_head(&pipeline, began, Instant::now())
+                // A write that needs less than another window stays. Later ones avoid this head.
+                && pending() > moved
             {
                 return;
             }

@@ -467,7 +467,10 @@ impl Runner {
         let overtaken =
             pipeline.overtaken(|| self.is_stripe().then(|| self.shared.core().received()));
         // Stripes share their links by design, and are compared with each other instead.
-        let is_alone_and_busy = || !self.is_stripe() && progress().is_some();
+        let pending = || {
+            let is_waiting = !self.is_stripe() && progress().is_some();
+            if is_waiting { self.shared.core().held_len() } else { 0 }
+        };
         let sent = tokio::select! {
             biased;
             sent = self.transfer(stream, &target, capacity) => sent,
@@ -478,7 +481,7 @@ impl Runner {
                 self.leave(&target);
                 return Ok(());
             }
-            () = self.link.slow_path(&target, is_alone_and_busy) => {
+            () = self.link.slow_path(&target, pending) => {
                 tracing::debug!(head = %target.head.server, "moving a chunk away from a slow path");
                 self.leave(&target);
                 return Ok(());
