@@ -274,8 +274,8 @@ impl Shared {
             roots: roots.clone(),
         };
         let returned = self.send(session, op).await;
-        self.update(|state, _| {
-            state.handle_returned(&roots);
+        self.update(|state, now| {
+            state.handle_returned(&roots, now.instant);
             if let Err(error) = returned
                 && self.check_session(session).is_ok()
             {

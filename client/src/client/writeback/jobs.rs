@@ -60,7 +60,8 @@ impl State {
         }
         let may = self.shard == shard
             && !self.queue.is_stalled()
-            && self.backoff_until.is_none_or(|until| until <= now)
+            && self.unsupported_until.is_none_or(|until| until <= now)
+            && self.backoff.is_over(now)
             && self.delegations.len() + self.requesting < DELEGATIONS_PER_SESSION_MAX;
         self.requesting += usize::from(may);
         may
@@ -121,7 +122,7 @@ impl State {
         let mut are_known = true;
         for root in roots {
             let backoff = RECALL_BACKOFF / if self.candidates.is_eager { 20 } else { 1 };
-            self.backoff_until = self.backoff_until.max(Some(now + backoff));
+            self.backoff.handle_recalled(backoff, now);
             self.has_work = true;
             if let Some(held) = self.delegation(*root) {
                 // A client that is using a directory recalls it as soon as it is adopted.
@@ -240,8 +241,11 @@ impl State {
     }
 
     /// Ends [`Job::Return`].
-    pub fn handle_returned(&mut self, roots: &[InodeId]) {
+    pub fn handle_returned(&mut self, roots: &[InodeId], now: Instant) {
         (self.delegations).retain(|held| !roots.contains(&held.scope.root));
         self.strays.retain(|(_, root)| !roots.contains(root));
+        if self.strays.is_empty() && self.delegations.iter().all(Delegation::is_active) {
+            self.backoff.handle_returned(now);
+        }
     }
 }

@@ -10,11 +10,13 @@
 //! | `clock` | The times of changes |
 //! | `delegation` | One tree with its inode ids and its phase |
 //! | `candidates`, `adopt` | Which existing directories to adopt, and the requests for them |
+//! | `backoff` | The pause in requests after a recall |
 //! | `state`, `jobs` | Every decision, for callers and for the background tasks |
 //! | `ordering` | The calls that wait for the queue, or report its losses |
 //! | `flush`, `recall` | The two background tasks |
 
 mod adopt;
+mod backoff;
 mod candidates;
 mod clock;
 mod delegation;
@@ -305,7 +307,8 @@ impl WritebackCache {
                 Err(error) if error.code == Code::NotSupported => {
                     tracing::warn!("changes wait for the cluster despite write-back: {error}");
                     let until = Some(Instant::now() + UNSUPPORTED_BACKOFF);
-                    self.shared.update(|state, _| state.backoff_until = until);
+                    self.shared
+                        .update(|state, _| state.unsupported_until = until);
                 }
                 made => return made,
             }

@@ -3,6 +3,7 @@
 //! Each function for a caller returns an [`Answer`]. After [`Answer::Wait`], the caller repeats the call when the state
 //! has changed. [`super::jobs`] has the side of the background tasks.
 
+use super::backoff::RecallBackoff;
 use super::candidates::Candidates;
 use super::clock::Clock;
 use super::delegation::{Delegation, Phase};
@@ -168,8 +169,10 @@ pub struct State {
     pub lease: Option<Lease>,
     /// The requests for a delegation that are in flight.
     pub requesting: usize,
-    /// No delegation is requested before this time.
-    pub backoff_until: Option<Instant>,
+    /// No delegation is requested before this time, because the cluster lacks the feature.
+    pub unsupported_until: Option<Instant>,
+    /// The pause in requests after a recall.
+    pub backoff: RecallBackoff,
     /// A session that may hold a delegation without knowing it, because a reply was lost.
     pub in_doubt: Option<SessionId>,
     /// Delegations of that kind that were recalled, and must be returned.
@@ -204,7 +207,8 @@ impl State {
             idle_after,
             lease: None,
             requesting: 0,
-            backoff_until: None,
+            unsupported_until: None,
+            backoff: RecallBackoff::default(),
             in_doubt: None,
             strays: Vec::new(),
             losses: BTreeMap::new(),

@@ -219,7 +219,7 @@ impl Holder {
 
     fn give_back(&mut self) {
         match self.job() {
-            Job::Return(SESSION, roots) => self.state.handle_returned(&roots),
+            Job::Return(SESSION, roots) => self.state.handle_returned(&roots, self.now.instant),
             other => panic!("nothing is returned: {other:?}"),
         }
     }
