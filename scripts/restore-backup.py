@@ -5,16 +5,19 @@
     scripts/restore-backup.py REPOSITORY DEST        # a local directory (copy it there first); its newest backup; a new directory
     scripts/restore-backup.py REPOSITORY:ID DEST     # another backup
 
-QUARRY_BACKUP_PASSWORD has the password, if there is one. Files, directories, links, modes, ACLs, times and attributes of users come back, and
-owners if root does it. The exit code is 3 if the backup is incomplete.
+QUARRY_BACKUP_PASSWORD has the password, if there is one. Files, directories, links, pipes, modes, ACLs, times and attributes of users
+come back, and owners, devices and privileged attributes if root does it. The exit code is 1 if an entry cannot be restored, and otherwise 3 if
+the backup is incomplete.
 """
 import errno
 import os
 import re
+import stat
 import struct
 import sys
 import tomllib
 import unicodedata
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -77,6 +80,13 @@ class Reader:
             entry["device"] = self.number()
         return entry
 
+    def manifest(self) -> tuple:
+        """The cluster, path, snapshot, root and omissions of a manifest, which is read up to its last field."""
+        cluster, path, snapshot = self.take(16), self.bytes(), self.number()
+        self.bytes(), self.signed(), self.signed()
+        root, _ = self.entry(), self.number()
+        return cluster, path, snapshot, root, self.list(lambda: (self.bytes(), self.bytes()))
+
 
 def opened(key, purpose, sealed):
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -93,17 +103,41 @@ def spellings(password: bytes) -> list[bytes]:
     return [text.encode(errors="surrogateescape") for text in dict.fromkeys(texts)]
 
 
+ID = r"\d{8}-\d{6}-[0-9a-f]{8}"
+
+
+def warn(text: str) -> None:
+    print(f"warning: {text}", file=sys.stderr)
+
+
+def objects(folder: Path, pattern: str) -> list[Path]:
+    """The files of a folder that have the name of an object. Other programs may have added more."""
+    return sorted(file for file in folder.glob("*") if re.fullmatch(pattern, file.name) and file.is_file())
+
+
+def read_configuration(path: Path) -> dict:
+    for file in (path / "repository.toml", path / "repository-copy.toml"):
+        try:
+            check, rest = file.read_bytes().split(b"\n", 1)
+            if check == b'check = "%s"' % blake3.blake3(rest).hexdigest().encode():
+                return tomllib.loads(rest.decode())
+            warn(f"{file} is damaged")
+        except (OSError, ValueError) as error:
+            warn(f"cannot read {file}: {error}")
+    sys.exit(f"{path} holds no readable repository")
+
+
 class Repository:
     def __init__(self, path):
         self.path, self.keys, self.places = Path(path), None, {}
-        text = (self.path / "repository.toml").read_text()
-        check, rest = text.split("\n", 1)
-        assert check == f'check = "{blake3.blake3(rest.encode()).hexdigest()}"', "repository.toml is damaged: take its copy"
-        encryption = tomllib.loads(rest).get("encryption")
+        configuration = read_configuration(self.path)
+        self.id, encryption = configuration["id"], configuration.get("encryption")
         if encryption:
             from argon2.low_level import Type, hash_secret_raw
             from cryptography.exceptions import InvalidTag
 
+            if b"QUARRY_BACKUP_PASSWORD" not in os.environb:
+                sys.exit("the repository is encrypted: set QUARRY_BACKUP_PASSWORD")
             password, salt = os.environb[b"QUARRY_BACKUP_PASSWORD"], bytes.fromhex(encryption["salt"])
             passes, memory = encryption["passes"], encryption["memory_kib"]
             for form in spellings(password):
@@ -117,14 +151,55 @@ class Repository:
                 sys.exit("the password is wrong")
             contexts = "quarry 2026 backup sealing", "quarry 2026 backup names of blobs"
             self.keys = [blake3.blake3(secret, derive_key_context=context).digest() for context in contexts]
-        for pack in sorted(self.path.glob("packs/*")):
-            data = pack.read_bytes()
-            assert blake3.blake3(data).hexdigest() == pack.name, f"{pack} is damaged"
-            (length,) = struct.unpack("<I", data[-4:])
+        lists = dict(self.indexed())
+        for pack in objects(self.path / "packs", "[0-9a-f]{64}"):
+            try:
+                slots = lists.get(pack.name) or self.pack_list(pack)
+            except Exception as error:
+                warn(f"ignoring {pack}: {error!r}")
+                continue
             at = 24
-            for blob, size, stored in self.record("pack", data[-4 - length : -4]).list(self.slot):
-                self.places[blob] = pack, at, stored, size
+            for blob, size, stored in slots:
+                self.places.setdefault(blob, []).append((pack, at, stored, size))
                 at += stored
+
+    def indexed(self) -> Iterator[tuple[str, list]]:
+        """The names and blobs of the packs in the index, which also knows those that have lost their end."""
+        for file in objects(self.path / "index", ID + "-[0-9a-f]{8}"):
+            try:
+                reader = self.record(f"index/{file.name}", file.read_bytes())
+                for _ in range(reader.number()):
+                    name = reader.take(32).hex()
+                    reader.number()
+                    yield name, reader.list(self.slot)
+            except Exception as error:
+                warn(f"ignoring {file}: {error!r}")
+
+    def pack_list(self, pack: Path) -> list:
+        with pack.open("rb") as file:
+            file.seek(-4, os.SEEK_END)
+            (length,) = struct.unpack("<I", file.read())
+            file.seek(-4 - length, os.SEEK_END)
+            return self.record("pack", file.read(length)).list(self.slot)
+
+    def was_committed(self, backup: str) -> bool:
+        """Whether the manifest cache names a backup, so that its manifest cannot be a fence."""
+        name = f"cache/{self.id}"
+        if not (self.path / name).exists():
+            return False
+        try:
+            reader = Reader((self.path / name).read_bytes())
+            reader.version()
+            for sealed in reader.list(reader.bytes):
+                entries = self.record(name, sealed)
+                for _ in range(entries.number()):
+                    if entries.bytes() == backup.encode():
+                        return True
+                    if entries.number():
+                        entries.number(), entries.signed(), entries.manifest(), entries.take(1)
+        except Exception as error:
+            warn(f"ignoring {name}: {error!r}")
+        return False
 
     def slot(self):
         return self.reader.take(32), self.reader.number(), self.reader.number()
@@ -137,14 +212,24 @@ class Repository:
         self.reader.version(newest)
         return self.reader
 
-    def blob(self, name):
-        pack, at, stored, size = self.places[name]
+    def blob(self, name: bytes) -> bytes:
+        """Reads the first intact copy of a blob."""
+        why = "no pack has it"
+        for place in self.places.get(name, []):
+            try:
+                return self.copy(name, *place)
+            except Exception as error:
+                why = f"{place[0]}: {error!r}"
+        raise OSError(f"blob {name.hex()} is lost or damaged: {why}")
+
+    def copy(self, name, pack, at, stored, size):
         with pack.open("rb") as file:
             file.seek(at)
             data = self.unsealed("blob", file.read(stored))
         data = data if len(data) == size else zstandard.decompress(data, max_output_size=size)
         hashed = blake3.blake3(data, key=self.keys[1]) if self.keys else blake3.blake3(data)
-        assert hashed.digest() == name, "a blob is damaged"
+        if hashed.digest() != name:
+            raise ValueError("wrong hash")
         return data
 
     def pieces(self, contents):
@@ -160,34 +245,76 @@ class Repository:
                 spans.append(reader.span())
         return (self.blob(name) if name else length for name, length in spans)
 
-    def restore(self, directory, path, files):
-        os.mkdir(path, 0o700)
+    def entries(self, directory: dict) -> list[dict]:
         reader = Reader(b"".join(self.pieces(directory["contents"])))
+        entries = []
         while reader.at < len(reader.data):
             reader.version()
-            entry = reader.entry()
+            entries.append(reader.entry())
+        return entries
+
+    def write(self, entry: dict, path: bytes) -> None:
+        """Creates a file with all its bytes, or leaves nothing."""
+        with open(path, "xb") as file:
+            try:
+                for piece in self.pieces(entry["contents"]):
+                    file.seek(piece, 1) if isinstance(piece, int) else file.write(piece)
+                file.truncate(entry["len"])
+            except BaseException:
+                os.unlink(path)
+                raise
+
+    def create(self, entry: dict, path: bytes, links: dict[int, bytes]) -> None:
+        """Creates anything but a directory. `links` has the first names of the entries that have several."""
+        if entry["linked"] and entry["inode"] in links:
+            os.link(links[entry["inode"]], path, follow_symlinks=False)
+            return
+        if entry["kind"] == FILE:
+            self.write(entry, path)
+        elif entry["kind"] == SYMLINK:
+            os.symlink(entry["target"], path)
+        else:
+            os.mknod(path, NODE_TYPES[entry["kind"]] | 0o600, entry.get("device", 0))
+        if entry["linked"]:
+            links[entry["inode"]] = path
+        finish(entry, path)
+
+    def restore(self, root: dict, top: bytes) -> bool:
+        """Restores all that is intact into a new directory, and returns whether that was everything."""
+        failed = []
+
+        def attempt(path, work, *arguments):
+            try:
+                return work(*arguments)
+            except Exception as error:
+                print(f"cannot restore {os.fsdecode(path)!r}: {error}", file=sys.stderr)
+                failed.append(path)
+
+        def create(entry, parent):
             name = entry["name"]
-            assert name not in (b"", b".", b"..") and b"/" not in name, f"{name!r} leads out of {path!r}"
-            place = os.path.join(path, name)
-            if entry["kind"] == 1:
-                self.restore(entry, place, files)
-            elif entry["kind"] == 2:
-                os.symlink(entry["target"], place)
-            elif entry["kind"] != 0:
-                print(f"left out: {place!r}", file=sys.stderr)
-            elif entry["inode"] in files:
-                os.link(files[entry["inode"]], place)
+            if name in (b"", b".", b"..") or b"/" in name:
+                raise ValueError("the name leads out of its directory")
+            path = os.path.join(parent, name)
+            if entry["kind"] == DIRECTORY:
+                os.mkdir(path, 0o700)
+                directories.append((entry, path))
             else:
-                if entry["linked"]:
-                    files[entry["inode"]] = place
-                with open(place, "xb") as file:
-                    for piece in self.pieces(entry["contents"]):
-                        file.seek(piece, 1) if isinstance(piece, int) else file.write(piece)
-                    file.truncate(entry["len"])
-                finish(entry, place)
-        finish(directory, path)
+                self.create(entry, path, links)
+
+        os.mkdir(top, 0o700)
+        directories, links = [(root, top)], {}
+        for directory, path in directories:
+            for entry in attempt(path, self.entries, directory) or []:
+                attempt(path + b"/" + entry["name"], create, entry, path)
+        # The top stays private until all below it have their permissions.
+        for directory, path in reversed(directories):
+            attempt(path, finish, directory, path)
+        return not failed
 
 
+FILE, DIRECTORY, SYMLINK = 0, 1, 2
+NODE_TYPES = {3: stat.S_IFIFO, 4: stat.S_IFSOCK, 5: stat.S_IFCHR, 6: stat.S_IFBLK}
+SETTINGS = b"trusted.quarry.settings"
 ACCESS_ACL, DEFAULT_ACL = b"system.posix_acl_access", b"system.posix_acl_default"
 
 
@@ -205,14 +332,30 @@ def restore_acls(xattrs: dict[bytes, bytes], path: bytes) -> bool:
     return True
 
 
-def finish(entry, path):
+def restore_xattrs(entry: dict, path: bytes) -> None:
+    """Sets the attributes other than ACLs that have a meaning on this machine."""
+    prefixes = (b"user.", b"trusted.", b"security.") if os.geteuid() == 0 else (b"user.",)
     for name, value in entry["xattrs"]:
-        if name.startswith(b"user."):
-            os.setxattr(path, name, value)
+        if name.startswith(prefixes) and not name.startswith((b"user.s3.owner.", b"security.selinux", b"security.evm", SETTINGS)):
+            try:
+                os.setxattr(path, name, value, follow_symlinks=False)
+            except OSError as error:
+                warn(f"cannot set {os.fsdecode(name)!r} of {os.fsdecode(path)!r}: {error}")
+
+
+def finish(entry, path):
     mode, owner = entry["mode"], (entry["uid"], entry["gid"])
-    if os.geteuid() == 0:
-        os.chown(path, *owner)
-    elif (os.stat(path).st_uid, os.stat(path).st_gid) != owner:
+    try:
+        # This clears capabilities, so it goes first. A user can give her files to her own groups.
+        os.chown(path, owner[0] if os.geteuid() == 0 else -1, owner[1], follow_symlinks=False)
+    except OSError as error:
+        if os.geteuid() == 0:
+            warn(f"cannot set the owner of {os.fsdecode(path)!r}: {error}")
+    restore_xattrs(entry, path)
+    if entry["kind"] == SYMLINK:
+        os.utime(path, ns=(entry["mtime"], entry["mtime"]), follow_symlinks=False)
+        return
+    if (os.stat(path).st_uid, os.stat(path).st_gid) != owner:
         mode &= 0o1777  # it would run as somebody else
     xattrs = dict(entry["xattrs"])
     has_group = os.stat(path).st_gid == entry["gid"]
@@ -241,43 +384,47 @@ class Backup(NamedTuple):
 def read_backups(repository: Repository, prefix: str) -> list[Backup]:
     """The backups whose ids start with a prefix and that were not forgotten, oldest first."""
     forgotten, backups = set(), []
-    for file in repository.path.glob("garbage/*"):
+    for file in objects(repository.path / "garbage", ID):
         try:
             reader = repository.record(f"garbage/{file.name}", file.read_bytes())
             forgotten.update(reader.list(reader.bytes))
         except Exception as error:
-            print(f"ignoring {file}: {error!r}", file=sys.stderr)
-    for file in repository.path.glob(f"backups/{prefix}*"):
-        if re.fullmatch(r"\d{8}-\d{6}-[0-9a-f]{8}", file.name) and file.stat().st_size and file.name.encode() not in forgotten:
-            reader = repository.record(f"backups/{file.name}", file.read_bytes(), 2)
-            cluster, path, snapshot = reader.take(16), reader.bytes(), reader.number()
-            reader.bytes(), reader.signed(), reader.signed()
-            root, _ = reader.entry(), reader.number()
-            unread = [(reader.bytes(), reader.bytes()) for _ in range(reader.number())]
+            warn(f"ignoring {file}: {error!r}")
+    for file in objects(repository.path / "backups", ID):
+        if not file.name.startswith(prefix) or file.name.encode() in forgotten:
+            continue
+        if file.stat().st_size or repository.was_committed(file.name):
+            try:
+                cluster, path, snapshot, root, unread = repository.record(f"backups/{file.name}", file.read_bytes(), 2).manifest()
+            except Exception as error:
+                # It may be the one that is meant.
+                sys.exit(f"cannot read backup {file.name} (select another with REPOSITORY:ID): {error!r}")
             backups.append(Backup(snapshot, file.name, cluster, path, root, unread))
     return sorted(backups)
 
 
 def is_one_series(backups: list[Backup]) -> bool:
-    """Whether all backups are of one directory, which may have been replaced or renamed."""
-    paths: dict[bytes, list[Backup]] = {}
+    """Whether all backups are of one directory, which may have been replaced, renamed or restored into a new cluster."""
+    paths: dict[tuple[bytes, bytes], list[Backup]] = {}
     for backup in reversed(backups):
-        paths.setdefault(backup.path, []).append(backup)
+        paths.setdefault((backup.cluster, backup.path), []).append(backup)
     series, *others = paths.values()
     for earlier in others:
-        inodes = {backup.root["inode"] for backup in series}
-        is_same = len(inodes | {backup.root["inode"] for backup in earlier}) == 1
-        if not (is_same or earlier[0].root["inode"] in inodes and earlier[0] < min(series)):
+        first, last = min(series), earlier[0]
+        directories = {(backup.cluster, backup.root["inode"]) for backup in series}
+        is_same = len(directories | {(backup.cluster, backup.root["inode"]) for backup in earlier}) == 1
+        is_related = (last.cluster, last.root["inode"]) in directories or last.path == first.path
+        if not (is_same or is_related and last < first):
             return False
         series += earlier
-    return len({backup.cluster for backup in backups}) == 1
+    return True
 
 
 def report(backup: Backup) -> bool:
     """Prints what a backup lacks, and returns whether it is whole."""
     lines = [b"%s: %s" % item for item in backup.unread]
     is_whole = all(why == b"filter rule" for _, why in backup.unread)
-    for value in [value for name, value in backup.root["xattrs"] if name == b"trusted.quarry.settings"][1:2]:
+    for value in [value for name, value in backup.root["xattrs"] if name == SETTINGS][1:2]:
         notes = Reader(value)
         notes.version()
         if notes.number():
@@ -301,8 +448,11 @@ def main():
     if len(backups) > 1 and (prefix or not is_one_series(backups)):
         listed = "".join(f"\n{backup.id}  {os.fsdecode(backup.path)!r}" for backup in backups)
         sys.exit(f"select one of these backups with REPOSITORY:ID{listed}")
-    repository.restore(backups[-1].root, os.fsencode(destination), {})
-    sys.exit(0 if report(backups[-1]) else 3)
+    if os.path.lexists(destination):
+        sys.exit(f"{destination} exists: name a new directory")
+    is_restored = repository.restore(backups[-1].root, os.fsencode(destination))
+    is_whole = report(backups[-1])
+    sys.exit(1 if not is_restored else 0 if is_whole else 3)
 
 
 main()

@@ -4,6 +4,7 @@
 use crate::create::snapshot_of;
 use crate::format::manifest::Manifest;
 use crate::repository::blobs::Blobs;
+use crate::repository::damage::record_failed_reads;
 use crate::repository::{Repository, each};
 use crate::restore::compare::first_difference;
 use crate::restore::local::{Disk, open_own, reopen};
@@ -90,6 +91,7 @@ pub async fn drill(
     let top = disk.top(&scratch.0)?.join("restored");
     let top = disk.top(&top)?;
     let failures = restore(&blobs, &manifest.root, &disk, top.clone(), progress).await?;
+    record_failed_reads(&blobs).await?;
     let snapshot = match client {
         Some(client) => snapshot_of(client, manifest).await?,
         None => None,

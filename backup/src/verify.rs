@@ -4,6 +4,7 @@ use crate::format::configuration::Configuration;
 use crate::format::ids::{BackupId, BlobId, PackId};
 use crate::repository::blobs::Blobs;
 use crate::repository::catalogue::{Pack, examine};
+use crate::repository::damage::{LOST_MAX, add_lost, record_failed_reads};
 use crate::repository::lookup::inventory::Inventory;
 use crate::repository::reachability::{Lost, Marker};
 use crate::repository::temporary::spill::SpillMap;
@@ -128,7 +129,13 @@ async fn check_structure(
         let text = "differs from repository.toml, as after an unfinished change of the password: run 'quarry backup passwd'";
         report.damaged.insert(CONFIGURATIONS[1].into(), text.into());
     }
-    let backups = repository.backups().await?;
+    let mut listing = repository.listing().await?;
+    listing.discard_copies();
+    let backups = listing.read().await?;
+    if backups.iter().any(|backup| backup.manifest.is_err()) {
+        // A copy would hide the damage from other commands.
+        listing.write_cache(&backups).await;
+    }
     report.backups = backups.len();
     let mut inventory = Inventory::load(repository).await?;
     for number in 0..inventory.packs.len() {
@@ -167,12 +174,9 @@ async fn check_structure(
     let blobs = Blobs::new(repository.clone(), index.clone());
     // The blobs that backups need and no pack has.
     let mut absent = SpillMap::<0>::default();
-    let mut note = |id: BlobId, _: Kind| {
-        if inventory.missing.is_empty() || index.locate(&id)?.is_some() {
-            Ok(())
-        } else {
-            absent.insert(id.0, [])
-        }
+    let mut note = |id: BlobId, _: Kind| match index.locate(&id)? {
+        Some(_) => Ok(()),
+        None => absent.insert(id.0, []),
     };
     let mut marker = Marker::default();
     for listed in backups {
@@ -204,6 +208,13 @@ async fn check_structure(
             }
         }
     }
+    let mut lost = HashSet::new();
+    absent.for_each(|blob, _| {
+        lost.extend((lost.len() < LOST_MAX).then_some(BlobId(blob)));
+        Ok(())
+    })?;
+    add_lost(repository, lost).await?;
+    record_failed_reads(&blobs).await?;
     Ok(report)
 }
 

@@ -112,6 +112,11 @@ impl Jobs {
         }
     }
 
+    /// The stored data that the jobs read earlier backups from.
+    pub fn blobs(&self) -> &Blobs {
+        &self.blobs
+    }
+
     /// Takes the unreadable entries, sorted by path.
     pub fn unread(&self) -> Vec<Unread> {
         let mut unread = std::mem::take(&mut *lock(&self.unread));

@@ -2,11 +2,13 @@
 //!
 //! ```text
 //! source        the snapshot, and the changes since the previous backup
+//! contents      what is reused of earlier backups
 //! incremental   which directories must be listed again
 //! walk          open directories and their pending entries
 //! jobs          reading and storing one entry
 //! ```
 
+mod contents;
 mod incremental;
 mod jobs;
 mod source;
@@ -19,19 +21,15 @@ use crate::format::ids::BackupId;
 use crate::format::manifest::{self, Manifest, Notes, Unread};
 use crate::format::running::Task;
 use crate::format::settings::{self, Settings};
-use crate::repository::blobs::Blobs;
-use crate::repository::lookup::base::Base;
+use crate::repository::listing::Listing;
 use crate::repository::run::Run;
-use crate::repository::series::Backup;
-use crate::repository::writer::Writer;
-use crate::repository::{Repository, is_unreadable};
-use incremental::{Plan, PlanQuery, Planner};
-use jobs::{Found, Jobs};
+use crate::repository::series::{Backup, readable};
+use crate::repository::{ListedBackup, Repository};
+use contents::Contents;
 use quarry_client::{Client, Progress, SnapshotSelector, escaped};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::filter::Filter;
 use quarry_common::ids::InodeId;
-use quarry_common::limits::PAGE_ENTRIES_MAX;
 use quarry_common::task::BoxFuture;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::FileKind;
@@ -39,7 +37,6 @@ use quarry_common::wire::meta::backups::Origin;
 use source::{Source, release_replaced};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use walk::Walk;
 
 /// The limit on the bytes of all patterns, which must fit in the manifest.
 const PATTERNS_LEN_MAX: usize = 1 << 20;
@@ -91,6 +88,10 @@ pub struct Created {
     pub manifest: Manifest,
     /// The manifest's warnings, and those from after it was written.
     pub warnings: Vec<String>,
+    /// The backups that existed when the run began, and the new one.
+    pub(crate) backups: Vec<ListedBackup>,
+    /// Whether the run saw no sign that the repository has lost data.
+    pub(crate) is_repository_whole: bool,
     /// The previous backup of the path and its directory, if that was another one.
     replaced: Option<(BackupId, InodeId)>,
 }
@@ -117,7 +118,7 @@ pub fn create_with<'a>(
                 Err(error) if error.code == Code::Unreachable => return Err(error),
                 made => made,
             };
-            let mut released = Box::pin(source.let_go(&run, client)).await;
+            let mut released = Box::pin(source.let_go(&run, client, made.is_ok())).await;
             let mut created = made?;
             if let Some(replaced) = &created.replaced {
                 released = released.and(Box::pin(release_replaced(&run, client, replaced)).await);
@@ -144,6 +145,8 @@ fn predecessors(
     top: InodeId,
     filter: &Filter,
 ) -> Vec<Backup> {
+    let cluster = source.client.file().cluster;
+    all.retain(|(_, one)| one.cluster == cluster);
     all.retain(|(_, one)| one.root.inode == top || one.path == source.path);
     // A backup of an old snapshot prefers those of still older ones.
     all.sort_by_key(|(_, one)| one.snapshot.at <= source.snapshot.at);
@@ -187,74 +190,57 @@ async fn make(
         ..Notes::default()
     };
     let settings = current_settings(source, top.inode, &mut notes).await?;
-    let cluster = source.client.file().cluster;
     // No prune deletes a backup that exists now until this run has ended. Packs are listed after the backups.
-    let earlier = predecessors(
-        repository.readable(cluster).await?,
+    let listing = Listing::load(repository, &run.lists).await?;
+    let mut backups = listing.read().await?;
+    let contents = Contents {
+        run,
         source,
-        top.inode,
         filter,
-    );
-    let previous = earlier.first().map(|(_, manifest)| manifest);
-    let Base { blobs, is_whole } = Base::load(run, previous).await?;
-    let has_all_xattrs = source.client.user().await?.admin;
-    let old_lacks_xattrs = has_all_xattrs && earlier.iter().any(|(_, old)| !old.has_all_xattrs);
-    // Only a full walk finds what the previous backup lost, could not read or see, or excluded by other rules.
-    let is_reusable = |previous: &Manifest| {
-        is_whole
-            && !old_lacks_xattrs
-            && previous.unreadable().next().is_none()
-            && previous.patterns().eq(filter.rules())
+        earlier: &predecessors(readable(&backups), source, top.inode, filter),
+        top: &top,
+        has_all_xattrs: source.client.user().await?.admin,
+        progress,
     };
-    let previous = previous.filter(|previous| previous.root.inode == top.inode);
-    let plan = match previous.filter(|_| source.is_own) {
-        Some(previous) if is_reusable(previous) => plan(source, &blobs, previous).await?,
-        Some(previous) => plan(source, &blobs, previous).await?.map(Plan::into_hint),
-        None => None,
-    };
-    let writer = Arc::new(Writer::new(repository.clone(), blobs.index()));
-    let jobs = Jobs::new(
-        source.client.clone(),
-        writer.clone(),
-        blobs,
-        plan,
-        old_lacks_xattrs,
-        progress.clone(),
-    );
-    let jobs = Arc::new(jobs);
-    let others = &earlier[usize::from(previous.is_some())..];
-    let replaced = others.iter().find(|(_, one)| one.root.inode != top.inode);
-    let found = Found {
-        name: Vec::new(),
-        attr: top,
-        old: previous.map(|previous| previous.root.clone()),
-        is_in_place: true,
-        namesakes: others.iter().map(|(_, one)| one.root.clone()).collect(),
-    };
-    let root = Walk::new(jobs.clone(), filter.clone())
-        .run(&source.path, found)
-        .await?;
-    check_patterns(source, filter, &root, &mut notes);
+    let mut stored = Box::pin(contents.store(true)).await?;
+    if stored.has_found_damage {
+        // The result may refer to the damaged blobs. They are recorded now, so a second walk stores them again.
+        for counter in [&progress.files, &progress.bytes, &progress.directories] {
+            counter.store(0, Ordering::Relaxed);
+        }
+        let added = stored.added;
+        stored = Box::pin(contents.store(false)).await?;
+        stored.added += added;
+    }
+    check_patterns(source, filter, &stored.root, &mut notes);
     let manifest = Manifest {
-        cluster,
+        cluster: source.client.file().cluster,
         path: source.path.clone(),
         snapshot: manifest::Snapshot {
             at: source.snapshot.at,
             name: source.snapshot.name.clone(),
         },
         begun,
-        added: writer.finish(&run.id).await?,
+        added: stored.added,
         ended: Nanos::now(),
-        root: settings::with(root, &settings, &notes),
-        unread: Unread::rules(filter).chain(jobs.unread()).collect(),
-        has_all_xattrs,
+        root: settings::with(stored.root, &settings, &notes),
+        unread: Unread::rules(filter).chain(stored.unread).collect(),
+        has_all_xattrs: contents.has_all_xattrs,
     };
     // Everything that the manifest refers to is durable by now.
     run.commit(&manifest).await?;
+    backups.push(ListedBackup {
+        id: run.id.clone(),
+        manifest: Ok(manifest.clone()),
+    });
+    listing.write_cache(&backups).await;
+    let replaced = (contents.earlier.iter()).find(|(_, one)| one.root.inode != top.inode);
     Ok(Created {
         id: run.id.clone(),
         manifest,
         warnings: notes.warnings,
+        backups,
+        is_repository_whole: stored.is_repository_whole,
         replaced: replaced.map(|(id, one)| (id.clone(), one.root.inode)),
     })
 }
@@ -290,38 +276,4 @@ async fn current_settings(source: &Source, top: InodeId, notes: &mut Notes) -> R
         }
         settings => settings,
     }
-}
-
-/// Plans an incremental backup. Returns `None` if the changes since the previous backup are unknown.
-async fn plan(source: &Source, blobs: &Blobs, previous: &Manifest) -> Result<Option<Plan>> {
-    let Some(touched) = source.touched_since(&previous.snapshot).await? else {
-        return Ok(None);
-    };
-    let mut planner = Planner::new(touched, &previous.root);
-    while let Some(wanted) = planner.wanted() {
-        match wanted {
-            PlanQuery::Parents(inodes) => {
-                for some in inodes.chunks(PAGE_ENTRIES_MAX) {
-                    for attr in source.client.stat_inodes(some).await? {
-                        match attr {
-                            Ok(attr) => planner.handle_parent(attr.parent),
-                            // The inode is not in this snapshot.
-                            Err(error) if error.code == Code::Stale => {}
-                            Err(error) => return Err(error),
-                        }
-                    }
-                }
-            }
-            PlanQuery::Entries(folders) => {
-                for (folder, contents) in folders {
-                    match blobs.entries(&contents).await {
-                        Ok(entries) => planner.handle_entries(folder, entries),
-                        Err(error) if is_unreadable(&error) => return Ok(None),
-                        Err(error) => return Err(error),
-                    }
-                }
-            }
-        }
-    }
-    Ok(Some(planner.finish()))
 }

@@ -171,19 +171,28 @@ impl Source {
     ///
     /// # Errors
     /// Store and cluster errors.
-    pub async fn let_go(&self, run: &Run, client: &Client) -> Result<()> {
+    pub async fn let_go(&self, run: &Run, client: &Client, is_committed: bool) -> Result<()> {
         let hold_prefix = hold_prefix(&run.repository);
         // In this order, each holder is either running, or has its backup listed, or has failed.
         let all = client.snapshots_of(self.snapshot.dir).await?;
         let at_work = run.others().await?;
-        let done = run.repository.ids().await?;
+        let holders = |snapshot: &Snapshot| -> Vec<BackupId> {
+            let holds = snapshot.holds.iter();
+            holds
+                .filter_map(|hold| holder(hold, &hold_prefix))
+                .collect()
+        };
+        let latest = (all.iter().rev()).find_map(|snapshot| holders(snapshot).into_iter().max());
+        let done = if is_committed && self.is_own && latest.as_ref() == Some(&run.id) {
+            // No other backup can be the newest.
+            vec![run.id.clone()]
+        } else {
+            run.repository.ids().await?
+        };
         let newest = all.iter().rev().find_map(|snapshot| {
-            let holders = snapshot
-                .holds
-                .iter()
-                .filter_map(|hold| holder(hold, &hold_prefix));
             // No backup builds on the snapshot of a directory above its own.
-            holders
+            holders(snapshot)
+                .into_iter()
                 .filter(|id| done.contains(id) && (self.is_own || *id != run.id))
                 .max()
         });

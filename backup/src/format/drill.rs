@@ -1,7 +1,6 @@
 //! The record that a restore drill leaves in a repository.
 //!
-//! It is never encrypted, so that it can be read without the password. It holds no names, and nothing but the advice of
-//! `quarry doctor` depends on it.
+//! It is never encrypted, so that it can be read without the password. It holds no names, and only warnings depend on it.
 
 use super::ids::BackupId;
 use super::keys::Keys;

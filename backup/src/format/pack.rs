@@ -20,7 +20,8 @@ use zstd::bulk::{Compressor, Decompressor};
 #[allow(deprecated)]
 pub use crate::deprecated::{Filling, Full};
 
-const MAGIC: &[u8; 8] = b"QRYPACK\x01";
+/// The first bytes of every pack.
+pub(crate) const MAGIC: &[u8; 8] = b"QRYPACK\x01";
 
 /// The length of the header before the first blob.
 pub const HEAD_LEN: u64 = 24;

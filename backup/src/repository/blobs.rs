@@ -1,6 +1,7 @@
 //! Reads blobs, and the files and directories built from them. Every blob is verified against its id.
 
 use super::catalogue::{BlobLocation, Index};
+use super::damage::LOST_MAX;
 use super::lookup::inventory::Inventory;
 use super::{PACKS, Repository, TREES, failed_task, is_damage, is_unreadable};
 use crate::format::contents::{Contents, SPAN_VERSION, Span};
@@ -75,6 +76,15 @@ impl Windows {
     }
 }
 
+/// The damage that reads have met.
+#[derive(Clone, Default)]
+pub(crate) struct FailedReads {
+    /// Packs with a blob that failed its check.
+    pub(crate) packs: HashSet<PackId>,
+    /// Blobs that no pack had, up to [`LOST_MAX`].
+    pub(crate) lost: HashSet<BlobId>,
+}
+
 /// The blobs of a repository.
 pub struct Blobs {
     repository: Arc<Repository>,
@@ -84,6 +94,7 @@ pub struct Blobs {
     gone: Option<tokio::sync::Mutex<HashSet<PackId>>>,
     /// The error of an archived pack with unknown contents, which may hold any blob that the index lacks.
     opaque: Option<Error>,
+    failed: Mutex<FailedReads>,
 }
 
 impl Blobs {
@@ -95,6 +106,7 @@ impl Blobs {
             windows: Mutex::default(),
             gone: None,
             opaque: None,
+            failed: Mutex::default(),
         }
     }
 
@@ -136,8 +148,13 @@ impl Blobs {
                     if found.is_none() {
                         // The error affects only this pack.
                         error.code = Code::ChecksumMismatch;
+                        self.handle_lost(id);
                         return Err(error);
                     }
+                }
+                Err(error) if is_damage(&error) => {
+                    lock(&self.failed).packs.insert(pack);
+                    return Err(error);
                 }
                 read => return read,
             }
@@ -145,8 +162,21 @@ impl Blobs {
         if let Some(error) = &self.opaque {
             return Err(error.clone());
         }
+        self.handle_lost(id);
         let text = format!("blob {id} is lost or damaged");
         Err(Error::new(Code::ChecksumMismatch, text))
+    }
+
+    fn handle_lost(&self, id: &BlobId) {
+        let lost = &mut lock(&self.failed).lost;
+        if lost.len() < LOST_MAX {
+            lost.insert(*id);
+        }
+    }
+
+    /// The damage that reads have met so far.
+    pub(crate) fn failed_reads(&self) -> FailedReads {
+        lock(&self.failed).clone()
     }
 
     /// Locates a blob whose pack has disappeared. A prune copies live blobs before it deletes a pack.

@@ -3,7 +3,9 @@
 use super::lookup::index::IndexedPack;
 use super::lookup::inventory::Inventory;
 use super::temporary::spill::SpillMap;
-use super::{DAMAGED, INDEX, PACKS, Repository, failed_task, is_damage, is_full, is_retained};
+use super::{
+    DAMAGED, INDEX, PACKS, Repository, failed_task, is_damage, is_full, is_retained, is_unreadable,
+};
 use crate::format::ids::{BackupId, BlobId, PackId};
 use crate::format::pack::{self, HEAD_LEN, SLOT_LEN_MAX, SLOTS_FULL, Slot};
 use crate::format::record;
@@ -134,7 +136,7 @@ impl Catalogue {
             packs,
             missing,
             lost: inventory.lost,
-            indexes: inventory.indexes,
+            indexes: (inventory.indexes.into_iter().map(|object| object.name)).collect(),
             damaged_indexes: inventory.damaged_indexes,
         })
     }
@@ -197,7 +199,8 @@ pub async fn examine(repository: &Arc<Repository>, pack: Pack) -> Result<Pack> {
     Ok(pack)
 }
 
-fn is_unwritable(error: &Error) -> bool {
+/// Whether a store has refused a write that a command can do without.
+pub(super) fn is_unwritable(error: &Error) -> bool {
     is_full(error)
         || is_retained(error)
         || matches!(error.code, Code::AccessDenied | Code::ReadOnly)
@@ -350,6 +353,20 @@ pub(super) async fn write_index_from(
         written.push(name);
     }
     Ok(())
+}
+
+/// Whether an object begins like a pack. Without that or an index entry, nothing shows that Quarry wrote it.
+pub(super) async fn has_pack_header(
+    repository: &Repository,
+    folder: &str,
+    id: PackId,
+) -> Result<bool> {
+    let name = format!("{folder}/{id}");
+    match repository.store.get(&name, Some(0..HEAD_LEN)).await {
+        Ok(head) => Ok(head.starts_with(pack::MAGIC)),
+        Err(error) if error.code == Code::NotFound || is_unreadable(&error) => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 /// Reads the list at the end of a pack.

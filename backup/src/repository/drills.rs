@@ -29,6 +29,22 @@ pub async fn record(store: &dyn Store, source: Source, drill: &DrillRecord) -> R
     store.put(&name, vec![drill.write()?.into()]).await
 }
 
+/// The record of a directory's last drill, if it has a readable one.
+pub(crate) async fn last(store: &dyn Store, source: Source) -> Result<Option<DrillRecord>> {
+    read(store, &DrillRecord::name(source.0, source.1)).await
+}
+
+async fn read(store: &dyn Store, name: &str) -> Result<Option<DrillRecord>> {
+    let name = format!("{DRILLS}/{name}");
+    let bytes = store.get(&name, None).await;
+    match bytes.and_then(|bytes| DrillRecord::read(&bytes).map_err(|error| error.context(&name))) {
+        Ok(drill) => Ok(Some(drill)),
+        // The next drill replaces it.
+        Err(error) if error.code == Code::NotFound || is_damage(&error) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
 /// The last drill of one directory. With `None`, the last drill of any directory, except that one which found
 /// differences takes precedence.
 ///
@@ -52,13 +68,7 @@ pub async fn state(store: &dyn Store, source: Option<Source>) -> Result<DrillSta
         if wanted.as_ref().is_some_and(|name| *name != object.name) {
             continue;
         }
-        let name = format!("{DRILLS}/{}", object.name);
-        match DrillRecord::read(&store.get(&name, None).await?) {
-            Ok(drill) => drills.push(drill),
-            // The next drill replaces it.
-            Err(error) if is_damage(&error) => {}
-            Err(error) => return Err(error.context(&name)),
-        }
+        drills.extend(read(store, &object.name).await?);
     }
     let rank = |drill: &DrillRecord| (drill.wrong > 0, drill.ended);
     let last = drills.into_iter().max_by_key(rank);

@@ -7,6 +7,7 @@
 //! index/ID-X                               the blobs in each pack; losing an index costs time but no data
 //! damaged/HASH                             blobs of a pack that were found to be damaged
 //! backups/ID                               manifests, written last; an empty one fences the run ID
+//! cache/REPOSITORY                         copies of the manifests; losing it costs time but no data
 //! running/ID                               announcements of active runs
 //! garbage/ID                               backups and packs pending deletion
 //! drills/HASH                              the last restore drill of one directory
@@ -15,8 +16,11 @@
 pub mod blobs;
 pub mod catalogue;
 pub mod chunker;
+#[doc(hidden)]
+pub mod damage;
 pub mod drills;
 pub mod gc;
+pub(crate) mod listing;
 pub(crate) mod lookup;
 #[doc(hidden)]
 pub mod password;
@@ -39,13 +43,11 @@ use crate::format::record;
 use crate::format::running::{GARBAGE_VERSION, Garbage};
 use crate::store::{Object, Store};
 use bytes::Bytes;
+use listing::Listing;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ClusterId, InodeId};
-use quarry_common::task::BoxFuture;
 use quarry_common::time::Nanos;
-use run::GarbageList;
 use serde::{Serialize, de::DeserializeOwned};
-use std::collections::HashSet;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 
@@ -69,6 +71,9 @@ pub const DAMAGED: &str = "damaged";
 
 /// Folder of the manifests.
 pub const BACKUPS: &str = "backups";
+
+/// Folder of the manifest cache.
+pub(crate) const CACHE: &str = "cache";
 
 /// Folder of the announcements of active runs.
 pub const RUNNING: &str = "running";
@@ -185,15 +190,9 @@ impl Repository {
         Ok(objects)
     }
 
-    /// The ids of all stored backups, including forgotten ones, in start order.
-    pub(crate) async fn all_ids(&self) -> Result<Vec<BackupId>> {
-        let objects = self.store.list(BACKUPS).await?;
-        let whole = objects.iter().filter(|object| object.len > 0);
-        let mut ids: Vec<BackupId> = whole
-            .filter_map(|object| BackupId::parse(&object.name))
-            .collect();
-        ids.sort_unstable();
-        Ok(ids)
+    /// Lists the backups that are not forgotten.
+    pub(crate) async fn listing(self: &Arc<Self>) -> Result<Listing> {
+        Listing::load(self, &self.garbage().await?).await
     }
 
     /// The ids of all backups, in start order.
@@ -201,12 +200,7 @@ impl Repository {
     /// # Errors
     /// Store errors.
     pub async fn ids(self: &Arc<Self>) -> Result<Vec<BackupId>> {
-        // With this order, a backup that is forgotten and deleted in between is not listed either.
-        let lists = self.garbage().await?;
-        let forgotten: HashSet<&BackupId> = lists.iter().flat_map(GarbageList::backups).collect();
-        let mut ids = self.all_ids().await?;
-        ids.retain(|id| !forgotten.contains(id));
-        Ok(ids)
+        Ok(self.listing().await?.ids())
     }
 
     /// All backups, in start order. A damaged one is listed with its error.
@@ -214,29 +208,7 @@ impl Repository {
     /// # Errors
     /// Store errors.
     pub async fn backups(self: &Arc<Self>) -> Result<Vec<ListedBackup>> {
-        self.backups_boxed().await
-    }
-
-    #[inline(never)]
-    fn backups_boxed(self: &Arc<Self>) -> BoxFuture<'_, Result<Vec<ListedBackup>>> {
-        Box::pin(async move {
-            let ids = self.ids().await?;
-            let read = each(ids, AT_ONCE, |id| {
-                let repository = self.clone();
-                async move {
-                    let manifest = repository.manifest(&id).await;
-                    match manifest {
-                        // It was forgotten just now.
-                        Err(error) if error.code == Code::NotFound => Ok(None),
-                        Err(error) if !is_damage(&error) => Err(error),
-                        manifest => Ok(Some(ListedBackup { id, manifest })),
-                    }
-                }
-            });
-            let mut listed: Vec<ListedBackup> = read.await?.into_iter().flatten().collect();
-            listed.sort_by(|a, b| a.id.cmp(&b.id));
-            Ok(listed)
-        })
+        self.listing().await?.read().await
     }
 
     /// Reads a manifest.
@@ -246,6 +218,9 @@ impl Repository {
     pub async fn manifest(&self, id: &BackupId) -> Result<Manifest> {
         let name = format!("{BACKUPS}/{id}");
         let bytes = self.store.get(&name, None).await?;
+        if bytes.is_empty() {
+            return Err(Error::new(Code::ChecksumMismatch, "is empty").context(&name));
+        }
         Manifest::read(&self.keys, &name, &bytes).map_err(|error| error.context(&name))
     }
 
@@ -258,25 +233,9 @@ impl Repository {
         cluster: ClusterId,
         directory: InodeId,
     ) -> Result<Option<(BackupId, Manifest)>> {
-        let mut all = self.readable(cluster).await?.into_iter();
-        Ok(all.rfind(|(_, manifest)| manifest.root.inode == directory))
-    }
-
-    /// The backups of a cluster whose manifests are intact, oldest first.
-    pub(crate) async fn readable(
-        self: &Arc<Self>,
-        cluster: ClusterId,
-    ) -> Result<Vec<series::Backup>> {
-        let all = self
-            .backups()
-            .await?
-            .into_iter()
-            .filter_map(|one| Some((one.id, one.manifest.ok()?)));
-        let mut all: Vec<_> = all
-            .filter(|(_, manifest)| manifest.cluster == cluster)
-            .collect();
-        all.sort_by(series::by_age);
-        Ok(all)
+        let all = series::readable(&self.backups().await?).into_iter();
+        let mut of_cluster = all.filter(|(_, manifest)| manifest.cluster == cluster);
+        Ok(of_cluster.rfind(|(_, manifest)| manifest.root.inode == directory))
     }
 
     /// Forgets backups. They are no longer listed, and [`gc`] deletes them and their unshared data once no run builds

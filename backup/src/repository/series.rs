@@ -2,6 +2,7 @@
 //!
 //! Backups, restores, drills and prunes all use this. `scripts/restore-backup.py` must agree with it.
 
+use super::ListedBackup;
 use crate::format::ids::BackupId;
 use crate::format::manifest::Manifest;
 use std::cmp::Ordering;
@@ -15,7 +16,16 @@ pub fn by_age(one: &Backup, other: &Backup) -> Ordering {
     (one.1.snapshot.at, &one.0).cmp(&(other.1.snapshot.at, &other.0))
 }
 
-/// The backups of one directory: those of one path, whichever directory was there, and those from before a rename.
+/// The backups whose manifests are intact, oldest first.
+pub fn readable(listed: &[ListedBackup]) -> Vec<Backup> {
+    let intact = |one: &ListedBackup| Some((one.id.clone(), one.manifest.clone().ok()?));
+    let mut all: Vec<Backup> = listed.iter().filter_map(intact).collect();
+    all.sort_by(by_age);
+    all
+}
+
+/// The backups of one directory: those of one path, whichever directory was there, those from before a rename, and those
+/// of that path in a cluster whose backups had ended before.
 pub struct Series(Vec<Backup>);
 
 impl Series {
@@ -36,6 +46,7 @@ impl Series {
         for path in paths {
             let later = places.get(&directory(path.newest())).copied();
             let later = later.filter(|at: &usize| all[*at].continues(&path));
+            let later = later.or_else(|| all.iter().rposition(|one| one.inherits(&path)));
             for backup in &path.0 {
                 places
                     .entry(directory(backup))
@@ -62,6 +73,13 @@ impl Series {
                 .iter()
                 .chain(&earlier.0)
                 .all(|(_, manifest)| manifest.root.inode == inode)
+    }
+
+    /// Whether this series began at the path of `earlier`, and after its end, as after a restore into a new cluster or a
+    /// failover. Two clusters that are both in use have interleaved backups, and a series each.
+    fn inherits(&self, earlier: &Series) -> bool {
+        let (first, last) = (&self.0[0], earlier.newest());
+        first.1.path == last.1.path && by_age(last, first).is_lt()
     }
 
     /// The backups, oldest first.

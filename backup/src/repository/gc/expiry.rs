@@ -5,11 +5,8 @@
 
 use super::sweep::unreadable_backup;
 use crate::format::ids::BackupId;
-use crate::repository::blobs::Blobs;
-use crate::repository::lookup::inventory::Inventory;
-use crate::repository::reachability::Marker;
-use crate::repository::series::{Backup, Series, by_age};
-use crate::repository::{Repository, is_archived};
+use crate::repository::series::{Backup, Series, readable};
+use crate::repository::{ListedBackup, Repository, damage};
 use quarry_client::escaped;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ClusterId, Version};
@@ -98,7 +95,7 @@ struct Quality<'a> {
 }
 
 impl Quality<'_> {
-    fn of<'a>((id, manifest): &'a Backup, damaged: &HashSet<BackupId>) -> Quality<'a> {
+    fn of<'a>((id, manifest): &'a Backup, damaged: &BTreeSet<BackupId>) -> Quality<'a> {
         let notes = manifest.notes().unwrap_or_default();
         let grade = if notes.excludes_all {
             Grade::Empty
@@ -163,16 +160,26 @@ pub(super) async fn decide(
     keep: Option<&PrunePolicy>,
     schedule: Option<&Schedules>,
 ) -> Result<Decision> {
-    let mut backups = Vec::new();
-    for listed in repository.backups().await? {
-        // No data can be deleted while a manifest is unreadable, so forgetting other backups would gain nothing.
-        let manifest = listed
-            .manifest
-            .map_err(|error| unreadable_backup(error, &listed.id))?;
-        backups.push((listed.id, manifest));
+    let listed = repository.backups().await?;
+    let damaged = damage::assess(repository, &listed).await?.backups;
+    decide_among(&listed, &damaged, keep, schedule)
+}
+
+/// Like [`decide`], for backups that have been read, of which the `damaged` ones need lost data.
+pub(crate) fn decide_among(
+    listed: &[ListedBackup],
+    damaged: &BTreeSet<BackupId>,
+    keep: Option<&PrunePolicy>,
+    schedule: Option<&Schedules>,
+) -> Result<Decision> {
+    // No data can be deleted while a manifest is unreadable, so forgetting other backups would gain nothing.
+    for backup in listed {
+        if let Err(error) = &backup.manifest {
+            return Err(unreadable_backup(error.clone(), &backup.id));
+        }
     }
+    let backups = readable(listed);
     let (rule, now) = (keep.map(|keep| &keep.retention), Nanos::now());
-    backups.sort_by(by_age);
     let governed = schedule.map(|schedule| governed(schedule, &backups));
     let released = kept_by_earlier_releases(&backups, keep, now);
     let mut all = Series::all(backups);
@@ -183,7 +190,6 @@ pub(super) async fn decide(
             return Err(Error::new(Code::NotFound, text));
         }
     }
-    let damaged = Box::pin(damaged(repository, &all)).await?;
     let mut decision = Decision::default();
     for series in all.iter().rev() {
         let path = &series.newest().1.path;
@@ -195,9 +201,11 @@ pub(super) async fn decide(
                 .is_none_or(|governed| governed.contains(id))
         });
         let mut kept = select(rule, backups.iter().copied(), &times);
-        let better = select_by_quality(rule, &backups, &times, &damaged);
+        let better = select_by_quality(rule, &backups, &times, damaged);
+        let inherited = last_of_earlier_clusters(series, damaged);
         let exceptions = [
             (&better, "newer backups may lack files"),
+            (&inherited, "the last from its cluster"),
             (&released, "made before release 0.5.0"),
         ];
         for (selected, why) in exceptions {
@@ -219,9 +227,8 @@ pub(super) async fn decide(
         });
         decision.reasons.extend(kept);
     }
-    let expired = HashSet::from_iter(decision.expired());
+    let expired = BTreeSet::from_iter(decision.expired());
     decision.damaged = damaged.difference(&expired).cloned().collect();
-    decision.damaged.sort_unstable();
     Ok(decision)
 }
 
@@ -258,7 +265,7 @@ fn select_by_quality(
     rule: Option<&Retention>,
     backups: &[&Backup],
     times: &HashMap<BackupId, Nanos>,
-    damaged: &HashSet<BackupId>,
+    damaged: &BTreeSet<BackupId>,
 ) -> Reasons {
     let qualities: HashMap<_, _> = backups
         .iter()
@@ -308,29 +315,24 @@ fn kept_by_earlier_releases(backups: &[Backup], keep: Option<&PrunePolicy>, now:
     kept
 }
 
-/// The backups that need data which the repository is known to have lost.
-async fn damaged(repository: &Arc<Repository>, all: &[Series]) -> Result<HashSet<BackupId>> {
-    let inventory = Inventory::load(repository).await?;
-    let (index, mut damaged) = (inventory.index(&HashSet::new())?, HashSet::new());
-    if inventory.is_whole(&index)? {
-        return Ok(damaged);
-    }
-    let (blobs, mut marker) = (
-        Blobs::new(repository.clone(), Arc::new(index)),
-        Marker::default(),
-    );
-    for (id, manifest) in all.iter().flat_map(Series::backups) {
-        match marker.add(&blobs, &manifest.root, &mut |_, _| Ok(())).await {
-            Err(error) if is_archived(&error) => {}
-            lost => damaged.extend((!lost?.is_empty()).then(|| id.clone())),
+/// The newest whole backup from each cluster that a series has left. Its files may not have reached the next cluster.
+fn last_of_earlier_clusters(series: &Series, damaged: &BTreeSet<BackupId>) -> Reasons {
+    let mut last = HashMap::new();
+    for backup in series.backups() {
+        let rank = (Quality::of(backup, damaged).grade, &backup.0);
+        let best = last.entry(backup.1.cluster).or_insert(rank);
+        if rank.0 >= best.0 {
+            *best = rank;
         }
     }
-    Ok(damaged)
+    last.remove(&series.newest().1.cluster);
+    let ids = last.into_values().map(|(_, id)| id.clone());
+    ids.map(|id| (id, Vec::new())).collect()
 }
 
 impl Decision {
     /// The backups that are not kept.
-    pub(super) fn expired(&self) -> Vec<BackupId> {
+    pub(crate) fn expired(&self) -> Vec<BackupId> {
         let backups = self
             .directories
             .iter()

@@ -42,6 +42,7 @@
 mod expiry;
 pub(super) mod sweep;
 
+use super::catalogue::has_pack_header;
 use super::lookup::inventory::Inventory;
 use super::run::{GarbageList, Run};
 use super::writer::StoredPacks;
@@ -62,6 +63,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use sweep::{Sweep, roots};
 
+pub(crate) use expiry::decide_among;
 pub use expiry::{BackupPreview, Directory, DirectoryPreview, PrunePolicy};
 #[doc(hidden)]
 pub use expiry::{Decision, Schedules};
@@ -116,9 +118,9 @@ pub fn explain<'a>(
     Box::pin(async move {
         let decision = decide(repository, keep, None).await?;
         let expired: HashSet<BackupId> = decision.expired().into_iter().collect();
-        let mut ids = repository.ids().await?;
-        ids.retain(|id| !expired.contains(id));
-        let roots = roots(repository, ids).await?;
+        let mut backups = repository.backups().await?;
+        backups.retain(|backup| !expired.contains(&backup.id));
+        let roots = roots(backups)?;
         let inventory = Inventory::load(repository).await?;
         let sweep = Sweep::mark(repository, inventory, HashSet::new(), &roots).await?;
         Ok((decision, sweep.unneeded()))
@@ -267,7 +269,7 @@ async fn pass(run: &Run, now: bool, deleter: &mut Deleter) -> Result<PruneReport
         copied => copied?,
     };
     for packs in [&mut garbage, &mut going] {
-        packs.retain(|pack| !archived.contains(pack) && !sweep.may_hold_lost(pack));
+        packs.retain(|pack| !archived.contains(pack) && !sweep.is_unknown(pack));
     }
     sweep.copy_trees(&(&going | &garbage)).await?;
     if !garbage.is_empty() {
@@ -291,15 +293,15 @@ async fn pass(run: &Run, now: bool, deleter: &mut Deleter) -> Result<PruneReport
     if !is_written && !deleted.is_empty() {
         replace_index(run, &sweep, &deleted, &copied, deleter).await?;
     }
-    let leftovers = leftovers(&sweep.inventory, &deleted, since);
+    let leftovers = leftovers(repository, &sweep.inventory, &deleted, since).await?;
     deleter.delete(leftovers).await?;
     // A list is deleted last: until then no run relies on what it names.
     let mut done = Vec::new();
     for list in due {
         let is_retained = |backup| deleter.is_retained(BACKUPS, backup);
-        if list.packs().iter().all(|pack| deleted.contains(pack))
-            && !list.backups().iter().any(is_retained)
-        {
+        // Earlier releases listed foreign objects too.
+        let is_settled = |pack| deleted.contains(pack) || sweep.inventory.foreign.contains(pack);
+        if list.packs().iter().all(is_settled) && !list.backups().iter().any(is_retained) {
             done.push(format!("{GARBAGE}/{}", list.name));
         }
     }
@@ -328,7 +330,8 @@ async fn replace_index(
     if !sweep.write_index(&run.id, going, copied).await? {
         return Ok(false);
     }
-    let mut old = names(INDEX, &sweep.inventory.indexes);
+    let readable = sweep.inventory.indexes.iter().map(|object| &object.name);
+    let mut old = names(INDEX, readable);
     for (name, _) in &sweep.inventory.damaged_indexes {
         old.push(format!("{INDEX}/{name}"));
     }
@@ -338,7 +341,12 @@ async fn replace_index(
 
 /// The damage records and tree copies of packs that no longer exist. A copy is stored before its pack, so one that was
 /// stored after `since` stays.
-fn leftovers(inventory: &Inventory, deleted: &HashSet<PackId>, since: Nanos) -> Vec<String> {
+async fn leftovers(
+    repository: &Repository,
+    inventory: &Inventory,
+    deleted: &HashSet<PackId>,
+    since: Nanos,
+) -> Result<Vec<String>> {
     let mut leftovers = Vec::new();
     let mut existing = HashSet::new();
     for pack in &inventory.packs {
@@ -348,11 +356,12 @@ fn leftovers(inventory: &Inventory, deleted: &HashSet<PackId>, since: Nanos) -> 
         }
     }
     for (id, copy) in &inventory.copies {
-        if deleted.contains(id) || !existing.contains(id) && copy.modified < since {
+        let is_orphan = !existing.contains(id) && copy.modified < since;
+        if deleted.contains(id) || is_orphan && has_pack_header(repository, TREES, *id).await? {
             leftovers.push(format!("{TREES}/{id}"));
         }
     }
-    leftovers
+    Ok(leftovers)
 }
 
 fn names(folder: &str, objects: impl IntoIterator<Item = impl Display>) -> Vec<String> {

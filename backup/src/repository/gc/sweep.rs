@@ -5,12 +5,14 @@ use crate::format::ids::{BackupId, BlobId, PackId};
 use crate::format::pack::SHORT_LEN;
 use crate::repository::blobs::Blobs;
 use crate::repository::catalogue::{Index, examine, write_index_from, write_lost};
+use crate::repository::damage::LOST_MAX;
+use crate::repository::listing::Listing;
 use crate::repository::lookup::inventory::{Inventory, PackInfo};
 use crate::repository::reachability::Marker;
 use crate::repository::temporary::spill::SpillMap;
 use crate::repository::writer::{Kind, StoredPacks, Writer};
 use crate::repository::{
-    PACKS, Repository, is_archived, is_damage, is_full, is_retained, tree_copies,
+    ListedBackup, PACKS, Repository, is_archived, is_damage, is_full, is_retained, tree_copies,
 };
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::time::Nanos;
@@ -26,7 +28,7 @@ const SHORT_MAX: usize = 32;
 /// Index objects are merged if there are more than this.
 const INDEXES_MAX: usize = 64;
 
-/// Maximum number of packs or blobs in one list. The rest go into the next list.
+/// Maximum number of packs in one list. The rest go into the next list.
 const LISTED_MAX: usize = 100_000;
 
 /// The value of a tree blob in [`Sweep::needed`]. It is greater than that of a data blob, so it wins.
@@ -43,27 +45,19 @@ pub(in crate::repository) struct Sweep {
     needed: SpillMap<1>,
     /// Stored bytes of live blobs in each pack that has any. A blob counts only in the pack that the index names.
     live: HashMap<PackId, u64>,
-    /// Live blobs that are in no pack, up to `LISTED_MAX`.
+    /// Live blobs that are in no pack, up to [`LOST_MAX`].
     lost: Vec<BlobId>,
     /// Packs with live trees and no tree copy.
     uncopied: HashSet<PackId>,
 }
 
-/// Reads the root directories of backups.
-pub(in crate::repository) async fn roots(
-    repository: &Repository,
-    ids: Vec<BackupId>,
-) -> Result<Vec<(BackupId, Entry)>> {
-    let mut roots = Vec::new();
-    for id in ids {
-        match repository.manifest(&id).await {
-            Ok(manifest) => roots.push((id, manifest.root)),
-            // Another prune has removed it.
-            Err(error) if error.code == Code::NotFound => {}
-            Err(error) => return Err(unreadable_backup(error, &id)),
-        }
-    }
-    Ok(roots)
+/// The root directories of backups, all of which must be readable.
+pub(in crate::repository) fn roots(backups: Vec<ListedBackup>) -> Result<Vec<(BackupId, Entry)>> {
+    let root = |ListedBackup { id, manifest }| match manifest {
+        Ok(manifest) => Ok((id, manifest.root)),
+        Err(error) => Err(unreadable_backup(error, &id)),
+    };
+    backups.into_iter().map(root).collect()
 }
 
 impl Sweep {
@@ -72,7 +66,7 @@ impl Sweep {
         repository: &Arc<Repository>,
         listed: HashSet<PackId>,
     ) -> Result<Sweep> {
-        let roots = roots(repository, repository.all_ids().await?).await?;
+        let roots = roots(Listing::load(repository, &[]).await?.read().await?)?;
         let mut inventory = Inventory::load(repository).await?;
         // A blob that was unreadable once may be readable now, and is lost when its pack is deleted.
         for number in 0..inventory.packs.len() {
@@ -130,7 +124,7 @@ impl Sweep {
                         uncopied.insert(pack);
                     }
                 }
-                None if lost.len() < LISTED_MAX => lost.push(BlobId(blob)),
+                None if lost.len() < LOST_MAX => lost.push(BlobId(blob)),
                 None => {}
             }
             Ok(())
@@ -152,9 +146,9 @@ impl Sweep {
         self.live.contains_key(pack)
     }
 
-    /// Whether a pack is archived and may hold live blobs that are in no other pack.
-    pub(in crate::repository) fn may_hold_lost(&self, pack: &PackId) -> bool {
-        !self.lost.is_empty() && self.inventory.opaque.contains_key(pack)
+    /// Whether an object's contents are unknown, so that it may be another program's or hold lost blobs.
+    pub(in crate::repository) fn is_unknown(&self, pack: &PackId) -> bool {
+        self.inventory.opaque.contains_key(pack) || self.inventory.foreign.contains(pack)
     }
 
     /// Bytes that no backup needs: whole packs, and the dead blobs of the others.

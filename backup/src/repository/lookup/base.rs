@@ -1,5 +1,6 @@
 //! Loads the stored data that a new backup builds on.
 
+use super::compaction::compact;
 use super::inventory::Inventory;
 use crate::format::manifest::Manifest;
 use crate::repository::blobs::Blobs;
@@ -35,6 +36,7 @@ impl Base {
             let entry = |number: usize| inventory.indexed(adopted[number]);
             write_index_from(repository, &run.id, adopted.len(), entry).await?;
         }
+        compact(run, &inventory).await?;
         drop(inventory);
         let blobs = Blobs::new(repository.clone(), index);
         if let Some(previous) = previous {

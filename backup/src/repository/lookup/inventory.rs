@@ -6,7 +6,9 @@
 use super::index::{Index, IndexedPack};
 use crate::format::ids::{BlobId, PackId};
 use crate::format::pack::Slot;
-use crate::repository::catalogue::{self, Damage, INDEX_VERSION, Indexed, Pack, read_list};
+use crate::repository::catalogue::{
+    self, Damage, INDEX_VERSION, Indexed, Pack, has_pack_header, read_list,
+};
 use crate::repository::temporary::slot_log::{SlotLog, SlotRange};
 use crate::repository::temporary::spill::SpillMap;
 use crate::repository::{AT_ONCE, INDEX, PACKS, Repository, TREES, each, is_archived, is_damage};
@@ -37,6 +39,13 @@ pub(crate) struct PackInfo {
     pub(crate) has_copy: bool,
 }
 
+/// A readable index object.
+pub(crate) struct IndexObject {
+    pub(crate) name: String,
+    pub(crate) len: u64,
+    pub(crate) packs: Vec<PackId>,
+}
+
 /// The packs and index objects of a repository, and their known damage.
 #[derive(Default)]
 pub(crate) struct Inventory {
@@ -47,13 +56,15 @@ pub(crate) struct Inventory {
     /// Blobs that some backup needed and that the last prune did not find.
     pub(crate) lost: Vec<BlobId>,
     /// The readable index objects.
-    pub(crate) indexes: Vec<String>,
+    pub(crate) indexes: Vec<IndexObject>,
     /// The unreadable ones.
     pub(crate) damaged_indexes: Vec<(String, Error)>,
     /// The objects in `trees/`.
     pub(crate) copies: HashMap<PackId, Object>,
     /// Packs whose contents are unknown because they are archived and in no index object, each with its read error.
     pub(crate) opaque: HashMap<PackId, Error>,
+    /// Objects in `packs/` that have the name of a pack and nothing else of one. They are never deleted.
+    pub(crate) foreign: HashSet<PackId>,
     log: SlotLog,
     needs_copies: bool,
 }
@@ -130,8 +141,14 @@ async fn list_packs(repository: &Repository, folder: &str) -> Result<HashMap<Pac
     Ok(packs.collect())
 }
 
-async fn read_indexes(repository: &Arc<Repository>, loading: &Arc<Mutex<Loading>>) -> Result<()> {
-    let objects = repository.index_objects().await?;
+/// Reads the index objects that are not among those `tried`. Returns false if one has been replaced meanwhile.
+async fn read_indexes(
+    repository: &Arc<Repository>,
+    loading: &Arc<Mutex<Loading>>,
+    tried: &mut HashSet<String>,
+) -> Result<bool> {
+    let mut objects = repository.index_objects().await?;
+    objects.retain(|object| tried.insert(object.name.clone()));
     let read = each(objects, INDEXES_AT_ONCE, |object| {
         let (repository, loading) = (repository.clone(), loading.clone());
         async move {
@@ -140,22 +157,25 @@ async fn read_indexes(repository: &Arc<Repository>, loading: &Arc<Mutex<Loading>
             let mut loading = lock(&loading);
             match read {
                 Ok(packs) => {
-                    loading.inventory.indexes.push(object.name);
+                    loading.inventory.indexes.push(IndexObject {
+                        name: object.name,
+                        len: object.len,
+                        packs: packs.iter().map(|pack| pack.id).collect(),
+                    });
                     for pack in &packs {
                         loading.add_indexed(pack)?;
                     }
                 }
-                // Another index object has its packs by now.
-                Err(error) if error.code == Code::NotFound => {}
+                Err(error) if error.code == Code::NotFound => return Ok(false),
                 Err(error) if is_damage(&error) => {
                     loading.inventory.damaged_indexes.push((object.name, error));
                 }
                 Err(error) => return Err(error),
             }
-            Ok(())
+            Ok(true)
         }
     });
-    read.await.map(drop)
+    Ok(!read.await?.contains(&false))
 }
 
 async fn read_unindexed(repository: &Arc<Repository>, loading: &Arc<Mutex<Loading>>) -> Result<()> {
@@ -168,6 +188,12 @@ async fn read_unindexed(repository: &Arc<Repository>, loading: &Arc<Mutex<Loadin
             let mut list = read_list(&repository, folder, id, object.len).await;
             if has_copy && list.is_err() {
                 list = read_list(&repository, PACKS, id, object.len).await;
+            }
+            if list.as_ref().is_err_and(is_damage)
+                && !has_pack_header(&repository, PACKS, id).await?
+            {
+                lock(&loading).inventory.foreign.insert(id);
+                return Ok(());
             }
             lock(&loading).add_unindexed(id, &object, list)
         }
@@ -193,7 +219,8 @@ impl Inventory {
                 pending,
                 seen: HashSet::new(),
             }));
-            read_indexes(repository, &loading).await?;
+            let mut tried = HashSet::new();
+            while !read_indexes(repository, &loading, &mut tried).await? {}
             read_unindexed(repository, &loading).await?;
             let mut inventory = std::mem::take(&mut lock(&loading).inventory);
             let (mut marks, lost) = catalogue::marks(repository).await?;
@@ -230,11 +257,20 @@ impl Inventory {
 
     /// A pack's entry for an index object.
     pub(crate) fn indexed(&self, pack: &PackInfo) -> Result<Indexed> {
-        Ok(Indexed {
-            id: pack.id,
-            len: pack.len,
-            slots: self.slots(pack.slots)?,
-        })
+        self.entry((pack.id, pack.len, pack.slots))
+    }
+
+    /// The id, length and blobs of all packs, including the missing ones.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (PackId, u64, SlotRange)> {
+        let existing = (self.packs.iter()).map(|pack| (pack.id, pack.len, pack.slots));
+        let missing = (self.missing.iter()).map(|(&id, &(len, range))| (id, len, range));
+        existing.chain(missing)
+    }
+
+    /// Reads the blobs of one of the [`Inventory::entries`].
+    pub(crate) fn entry(&self, (id, len, range): (PackId, u64, SlotRange)) -> Result<Indexed> {
+        let slots = self.slots(range)?;
+        Ok(Indexed { id, len, slots })
     }
 
     /// Applies the result of examining the pack at position `number`.
@@ -272,7 +308,8 @@ impl Inventory {
     /// Whether every blob known to be damaged or lost has an intact copy, and the contents of all packs are known.
     /// `index` must come from this inventory.
     pub(crate) fn is_whole(&self, index: &Index) -> Result<bool> {
-        if self.packs.iter().any(|pack| pack.slots.count == 0) {
+        // An object that looks foreign may be a pack that has lost its first and last bytes.
+        if !self.foreign.is_empty() || self.packs.iter().any(|pack| pack.slots.count == 0) {
             return Ok(false);
         }
         for (_, range) in self.missing.values() {

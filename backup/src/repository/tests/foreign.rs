@@ -21,7 +21,9 @@ async fn a_prune_leaves_files_with_other_names_in_every_folder() {
         }
     }
     // As in a repository of restic.
-    foreign.push(format!("{INDEX}/{}", "ab".repeat(32)));
+    for folder in [INDEX, PACKS, TREES] {
+        foreign.push(format!("{folder}/{}", "ab".repeat(32)));
+    }
     for is_full in [false, true] {
         let (memory, repository) = new(None).await;
         for name in &foreign {

@@ -2,6 +2,7 @@
 //! objects, and concurrent runs.
 
 mod foreign;
+mod known_damage;
 mod limits;
 mod retention;
 pub(crate) mod trees;

@@ -46,6 +46,7 @@ async fn kept(days: &str, schedule: Option<&Schedules>) -> Vec<usize> {
                 "twin" => notes.origin = Some(origin(2, "2d", false)),
                 "changed" => notes.origin = Some(origin(2, "9y", false)),
                 "other" => notes.origin = Some(origin(3, "9y", false)),
+                "rebuilt" => manifest.cluster = ClusterId([8; 16]),
                 "/a" | "/b" => manifest.path = word.into(),
                 inode => manifest.root.inode = InodeId(inode.parse().unwrap()),
             }
@@ -109,6 +110,14 @@ async fn a_rule_follows_a_replaced_or_renamed_directory_but_keeps_rotating_paths
         kept("/a 1, /b 1, /a 2, /b 2, /a 3, /b 3", None).await,
         [2, 3, 4, 5]
     );
+}
+
+#[tokio::test]
+async fn a_rule_follows_a_path_into_a_new_cluster_and_keeps_the_last_backup_of_the_old_one() {
+    let days = "whole, whole, unread, rebuilt, rebuilt, rebuilt";
+    assert_eq!(kept(days, None).await, [1, 4, 5]);
+    let in_turns = "whole, rebuilt, whole, rebuilt, whole, rebuilt";
+    assert_eq!(kept(in_turns, None).await, [2, 3, 4, 5]);
 }
 
 #[tokio::test]

@@ -1,6 +1,9 @@
 //! A year of scheduled backups, in which chunks are lost, the target vanishes, clocks jump, leaders change and the
-//! directory is replaced. All clocks step by days between the runs.
+//! directory is replaced. The target also gets foreign files and loses objects, the rule changes, and the cluster is
+//! rebuilt. All clocks step by days between the runs.
 
+mod disasters;
+mod requests;
 mod target;
 
 use crate::cluster::Shape;
@@ -14,7 +17,7 @@ use quarry_backup::format::manifest::Manifest;
 use quarry_backup::repository::Repository;
 use quarry_backup::repository::blobs::Blobs;
 use quarry_backup::{create, restore, scheduled};
-use quarry_client::{Client, Options, Piece, PublishOptions, Source};
+use quarry_client::{Client, ClientFile, Options, Piece, PublishOptions, Source};
 use quarry_common::ids::{ShardId, Version};
 use quarry_common::retention::Retention;
 use quarry_common::time::Nanos;
@@ -25,12 +28,12 @@ use quarry_simulator::{Crash, Host};
 use rand::seq::SliceRandom;
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use target::{Outage, Target};
 use tokio::time::sleep;
 
-const RULE: &str = "2d,3w,6mo";
+const RULES: [&str; 2] = ["2d,3w,6mo", "3d,2w,4mo"];
 const DAY: i64 = 86_400;
 const FILES: usize = 3;
 
@@ -48,6 +51,12 @@ enum Event {
     Failover,
     ClocksJump,
     OneClockJumps,
+    /// Adds foreign files to the target, or removes them.
+    Litter,
+    /// A pack vanishes, or is cut short.
+    LoseObject,
+    ChangeRule,
+    Rebuild,
 }
 
 /// The files that a backup must have.
@@ -75,19 +84,24 @@ struct Year {
     /// Every snapshot that the schedule has backed up.
     history: BTreeMap<Version, Tree>,
     manual: Option<(BackupId, Tree)>,
+    rule: &'static str,
+    /// The client file that scheduled backups use.
+    file: Arc<Mutex<ClientFile>>,
+    /// The foreign files in the target.
+    litter: Vec<String>,
+    /// The number of clusters before this one.
+    rebuilds: usize,
 }
 
 impl Year {
     async fn start(world: Arc<World>) -> Result<Year> {
-        let (target, file) = (
-            Arc::new(Target::default()),
-            world.cluster.client_file("admin"),
-        );
+        let target = Arc::new(Target::default());
+        let file = Arc::new(Mutex::new(world.cluster.client_file("admin")));
         let repository = Arc::new(Repository::init(target.clone(), None).await?);
-        let shared = repository.clone();
+        let shared = (repository.clone(), file.clone());
         BACKUP_RUNNER.get_or_init(|| {
             Box::new(move |job| {
-                let (repository, file) = (shared.clone(), file.clone());
+                let (repository, file) = (shared.0.clone(), lock(&shared.1).clone());
                 Box::pin(async move {
                     let client = Client::connect_with(file, Options::default()).await?;
                     let outcome = Box::pin(scheduled::run(&repository, &client, &job)).await;
@@ -108,6 +122,10 @@ impl Year {
             },
             history: BTreeMap::new(),
             manual: None,
+            rule: RULES[0],
+            file,
+            litter: Vec::new(),
+            rebuilds: 0,
         };
         year.build("/data", 0).await?;
         let (id, _) = create::create(
@@ -123,14 +141,17 @@ impl Year {
         Ok(year)
     }
 
-    async fn add_schedule(&self) -> Result<()> {
-        let plan = Plan {
+    fn plan(&self) -> Plan {
+        Plan {
             when: When::Every(DAY as u32),
             keep: "last=2".into(),
             backup: Some("/target".into()),
-            keep_backups: Some(RULE.into()),
-        };
-        self.client.add_schedule(b"/data", plan).await?;
+            keep_backups: Some(self.rule.into()),
+        }
+    }
+
+    async fn add_schedule(&self) -> Result<()> {
+        self.client.add_schedule(b"/data", self.plan()).await?;
         Ok(())
     }
 
@@ -233,8 +254,8 @@ impl Year {
         all.map(|one| Ok((one.id, one.manifest?))).collect()
     }
 
-    /// Waits for the backup of a snapshot and its prune. Then checks the status and all that the rule promises.
-    async fn check(&mut self, snapshot: Version) -> Result<()> {
+    /// Waits for the backup of a snapshot and its prune.
+    async fn await_backup(&self, snapshot: Version) {
         eventually(LIMIT, || async {
             ensure!(
                 self.backups()
@@ -247,6 +268,11 @@ impl Year {
         })
         .await;
         sleep(Duration::from_secs(1)).await;
+    }
+
+    /// Checks the status and all that the rule promises, after the backup of a snapshot.
+    async fn check(&mut self, snapshot: Version) -> Result<()> {
+        self.await_backup(snapshot).await;
         eventually(Duration::from_secs(20), || async {
             if !self.tree.is_whole() {
                 return self.check_overdue().await;
@@ -261,13 +287,11 @@ impl Year {
             self.backups().await?,
             Arc::new(Blobs::load(&self.repository).await?),
         );
-        let (id, tree) = self.manual.as_ref().expect("the year has started");
-        check_files(
-            &blobs,
-            &backups.remove(id).context("the manual backup is gone")?,
-            tree,
-        )
-        .await?;
+        self.check_litter()?;
+        if let Some((id, tree)) = &self.manual {
+            let manifest = backups.remove(id).context("the manual backup is gone")?;
+            check_files(&blobs, &manifest, tree).await?;
+        }
         for manifest in backups.values() {
             let tree = self
                 .history
@@ -275,7 +299,7 @@ impl Year {
                 .or_insert_with(|| self.tree.clone());
             check_files(&blobs, manifest, tree).await?;
         }
-        let rule: Retention = RULE.parse()?;
+        let rule: Retention = self.rule.parse()?;
         let whole = self.history.iter().filter(|(_, tree)| tree.is_whole());
         for at in rule.kept(&Vec::from_iter(whole.map(|(at, _)| (*at, at.time())))) {
             let is_kept = backups.values().any(|one| one.snapshot.at == at);
@@ -290,7 +314,7 @@ impl Year {
                 one.is_whole() == is_whole && one.snapshot.at.time() <= Nanos::now()
             };
             ensure!(
-                backups.values().filter(counts).count() <= rule.count_max(),
+                backups.values().filter(counts).count() <= rule.count_max() + self.rebuilds,
                 "backups pile up"
             );
         }
@@ -331,6 +355,10 @@ impl Year {
         match event {
             Event::Lose => self.write("/data", chosen, true).await?,
             Event::Replace => self.replace_directory().await?,
+            Event::Litter => self.toggle_litter(),
+            Event::LoseObject => self.lose_object().await?,
+            Event::ChangeRule => self.change_rule().await?,
+            Event::Rebuild => self.rebuild().await?,
             Event::Move => {
                 let from = self.tree.folder;
                 self.tree.folder = if from == "a" { "b" } else { "a" };
@@ -350,7 +378,7 @@ impl Year {
         if let Event::Outage(outage) = event {
             *lock(&self.target.outage) = Some(outage);
         }
-        let mut snapshot = self.pass(self.world.number(3..32) as i64).await;
+        let mut snapshot = self.pass(self.world.number(3..24) as i64).await;
         match event {
             Event::Outage(_) => {
                 self.check_overdue().await?;
@@ -423,6 +451,10 @@ fn a_year_of_schedules_keeps_what_its_rule_promises_and_reports_every_gap() {
             Event::Failover,
             Event::ClocksJump,
             Event::OneClockJumps,
+            Event::Litter,
+            Event::LoseObject,
+            Event::ChangeRule,
+            Event::Rebuild,
         ];
         events.extend([Outage::Gone, Outage::Hung].map(Event::Outage));
         events.extend([Event::Write, Event::Lose].repeat(3));

@@ -1,4 +1,4 @@
-//! A backup target in memory that can vanish or hang.
+//! A backup target in memory that can vanish or hang, and counts requests as an object store would.
 
 use crate::world::lock;
 use bytes::Bytes;
@@ -8,7 +8,11 @@ use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+
+/// The names in one page of a listing.
+const PAGE_LEN: usize = 1_000;
 
 type Objects = BTreeMap<String, (Bytes, Nanos)>;
 
@@ -21,7 +25,8 @@ pub enum Outage {
 #[derive(Default)]
 pub struct Target {
     pub outage: Mutex<Option<Outage>>,
-    objects: Mutex<Objects>,
+    pub objects: Mutex<Objects>,
+    pub requests: AtomicUsize,
 }
 
 impl Target {
@@ -30,6 +35,7 @@ impl Target {
         work: impl FnOnce(&mut Objects) -> Result<T> + Send + 'a,
     ) -> Pending<'a, T> {
         Box::pin(async move {
+            self.requests.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(1)).await;
             while *lock(&self.outage) == Some(Outage::Hung) {
                 tokio::time::sleep(Duration::from_secs(1)).await;
@@ -81,7 +87,10 @@ impl Store for Target {
                     modified: *modified,
                 })
             });
-            Ok(listed.collect())
+            let listed: Vec<Object> = listed.collect();
+            let further_pages = listed.len().saturating_sub(1) / PAGE_LEN;
+            self.requests.fetch_add(further_pages, Ordering::Relaxed);
+            Ok(listed)
         })
     }
 
@@ -90,5 +99,9 @@ impl Store for Target {
             objects.remove(name);
             Ok(())
         })
+    }
+
+    fn can_archive(&self) -> bool {
+        true
     }
 }

@@ -8,8 +8,9 @@ use crate::parse::path::{RemotePath, escaped};
 use anyhow::{Context as _, Result, anyhow, bail};
 use quarry_backup::format::ids::BackupId;
 use quarry_backup::format::manifest::Manifest;
-use quarry_backup::repository::series::{Backup, Series};
+use quarry_backup::repository::series::{Backup, Series, by_age};
 use quarry_backup::repository::{ListedBackup, Repository};
+use quarry_common::note;
 use std::ffi::OsString;
 use std::sync::Arc;
 
@@ -70,14 +71,25 @@ impl Choice {
             .await
             .with_context(|| target.shown())?;
         let directories = paths(&all);
-        if all.len() > 1 && !takes_any {
+        if all.len() > 1 && !takes_any && self.directory.is_none() {
             bail!(UsageError::new(format!(
                 "{}: has backups of several directories ({}): select one with :ID or --directory (see 'quarry backup list')",
                 target.shown(),
                 directories.join(", ")
             )));
         }
-        let (id, manifest) = self.in_series(&all[0])?.clone();
+        // One path has several series if two clusters took turns at it, as around a failover.
+        let meant = if self.directory.is_some() { &all[..] } else { &all[..1] };
+        let mut backups: Vec<&Backup> = meant.iter().flat_map(Series::backups).collect();
+        backups.sort_by(|one, other| by_age(one, other));
+        let (id, manifest) = self.among(&backups)?.clone();
+        if meant.len() > 1 {
+            note!(
+                "several directories had this path: backup {id} is of {} in cluster {}",
+                escaped(&manifest.path),
+                manifest.cluster
+            );
+        }
         Ok(Chosen {
             id,
             manifest,
@@ -108,18 +120,17 @@ impl Choice {
         Ok(all)
     }
 
-    fn in_series<'a>(&self, series: &'a Series) -> Result<&'a Backup> {
+    /// Applies `--at` to backups, which are ordered oldest first and not empty.
+    fn among<'a>(&self, backups: &[&'a Backup]) -> Result<&'a Backup> {
         let Some(at) = &self.at else {
-            return Ok(series.newest());
+            return Ok(backups[backups.len() - 1]);
         };
-        let found = wanted(at)?.select(series.backups(), |(_, one)| {
-            (&one.snapshot.name, one.snapshot.at)
-        });
-        found.ok_or_else(|| {
+        let found = wanted(at)?.select(backups, |(_, one)| (&one.snapshot.name, one.snapshot.at));
+        found.copied().ok_or_else(|| {
             anyhow!(
                 "no backup is of a snapshot named '{}' or taken at or before that time: the oldest was taken at {}",
                 escaped(at.as_encoded_bytes()),
-                local_rounded_up(series.backups()[0].1.snapshot.at.time())
+                local_rounded_up(backups[0].1.snapshot.at.time())
             )
         })
     }

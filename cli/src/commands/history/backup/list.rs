@@ -12,12 +12,14 @@ use crate::output::table::Table;
 use crate::parse::path::{RemotePath, escaped, join};
 use anyhow::Result;
 use quarry_backup::format::entry::{Entry, Node};
+use quarry_backup::format::ids::BackupId;
 use quarry_backup::format::manifest::Manifest;
 use quarry_backup::repository::blobs::Blobs;
-use quarry_backup::repository::{ListedBackup, Repository};
+use quarry_backup::repository::{ListedBackup, Repository, damage};
 use quarry_common::acl;
 use quarry_common::wire::meta::Attr;
 use serde_json::json;
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::sync::Arc;
 
@@ -37,23 +39,34 @@ impl List {
     /// Repository errors; [`Reported`] if a backup is damaged.
     pub async fn run(self, context: &Context) -> Result<()> {
         let target = Target::parse(&self.target);
-        let list = async |repository: Arc<_>| Ok(Repository::backups(&repository).await?);
-        let backups = target.whole()?.open(context, &self.password, list).await?;
+        let list = async |repository: Arc<Repository>| {
+            let backups = repository.backups().await?;
+            let lost = damage::known(&repository, &backups).await?;
+            Ok((backups, lost))
+        };
+        let (backups, lost) = target.whole()?.open(context, &self.password, list).await?;
         let is_damaged = backups.iter().any(|backup| backup.manifest.is_err());
         if context.json {
             let shown = backups.iter().map(|backup| match &backup.manifest {
-                Ok(manifest) => json(&backup.id, manifest),
+                Ok(manifest) => {
+                    let mut fields = json(&backup.id, manifest);
+                    let has_lost_data = lost.contains(&backup.id);
+                    fields["lost_data"] = has_lost_data.into();
+                    fields["whole"] = (manifest.is_whole() && !has_lost_data).into();
+                    fields
+                }
                 Err(error) => json!({ "id": backup.id.as_str(), "damaged": error.text }),
             });
             context.print_json(&shown.collect())?;
         } else {
-            context.print(&text(&backups))?
+            context.print(&text(&backups, &lost))?
         }
         if is_damaged { Err(Reported.into()) } else { Ok(()) }
     }
 }
 
-fn text(backups: &[ListedBackup]) -> String {
+/// The table of `backups`, of which those in `lost` need data that the repository has lost.
+fn text(backups: &[ListedBackup], lost: &BTreeSet<BackupId>) -> String {
     let head = [
         "id",
         "started",
@@ -85,7 +98,7 @@ fn text(backups: &[ListedBackup]) -> String {
                     human(below.bytes),
                     human(manifest.added),
                     local_rounded_up(manifest.snapshot.at.time()),
-                    remarks(manifest),
+                    remarks(manifest, lost.contains(&backup.id)),
                 ]
             }
             Err(error) => vec![backup.id.to_string(), "damaged".into(), error.text.clone()],
@@ -94,13 +107,14 @@ fn text(backups: &[ListedBackup]) -> String {
     table.text()
 }
 
-fn remarks(manifest: &Manifest) -> String {
+fn remarks(manifest: &Manifest, has_lost_data: bool) -> String {
+    let damaged = has_lost_data.then(|| "DAMAGED".to_owned());
     let incomplete = (!manifest.is_whole()).then(|| "INCOMPLETE".to_owned());
     let warnings = manifest
         .warnings()
         .into_iter()
         .map(|text| format!("warning: {text}"));
-    Vec::from_iter(incomplete.into_iter().chain(warnings)).join("; ")
+    Vec::from_iter(damaged.into_iter().chain(incomplete).chain(warnings)).join("; ")
 }
 
 /// Keys of `ls --json` that a backup does not record.

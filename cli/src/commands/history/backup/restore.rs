@@ -13,6 +13,7 @@ use quarry_backup::format::entry::{Entry, Node};
 use quarry_backup::format::manifest::Manifest;
 use quarry_backup::repository::Repository;
 use quarry_backup::repository::blobs::Blobs;
+use quarry_backup::repository::damage::record_failed_reads;
 use quarry_backup::restore::cluster::Cluster;
 use quarry_backup::restore::local::{Disk, new_name};
 use quarry_backup::restore::{Destination, Failures, Warnings, find, restore, restore_one};
@@ -87,7 +88,7 @@ impl Restore {
             let blobs = Arc::new(Blobs::load(&repository).await?);
             let entry = look_up(&blobs, manifest, &path).await?;
             let is_tree = matches!(entry.node, Node::Directory { .. });
-            match other_cluster(context, destination).await? {
+            let (done, warnings) = match other_cluster(context, destination).await? {
                 Some((client, to)) => {
                     let there = Arc::new(
                         Cluster::new(client.clone())
@@ -96,14 +97,18 @@ impl Restore {
                     );
                     let done = into_cluster(&blobs, entry, &there, &to, &progress).await;
                     client.close().await?;
-                    Ok((done?, warnings(&*there), backup, is_tree))
+                    (done, warnings(&*there))
                 }
                 None => {
                     let disk = Arc::new(Disk::of_caller().reopening(self.reopen));
-                    let done = to_disk(&blobs, entry, &disk, destination, &progress).await?;
-                    Ok((done, warnings(&*disk), backup, is_tree))
+                    let done = to_disk(&blobs, entry, &disk, destination, &progress).await;
+                    (done, warnings(&*disk))
                 }
+            };
+            if let Err(error) = record_failed_reads(&blobs).await {
+                tracing::warn!("cannot record the damage for later backups: {error}");
             }
+            Ok((done?, warnings, backup, is_tree))
         };
         let done = target.open(context, &self.password, bring).await;
         shown.clear();

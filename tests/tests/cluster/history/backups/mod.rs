@@ -3,6 +3,7 @@
 
 mod proxy;
 mod s3;
+mod script;
 mod targets;
 
 use anyhow::{Context, Result, ensure};
@@ -140,6 +141,7 @@ scenarios! {
     other_users_back_up_and_a_cluster_holds_a_repository: others(&world).and_then(|()| in_a_cluster(&world));
     a_second_implementation_restores_and_keys_unlock: another_program_restores_it(&world).and_then(|()| a_key_opens_it(&world));
     a_second_implementation_restores_acls: another_program_restores_acls(&world);
+    the_script_restores_what_the_command_does: script::compare_on_damaged_repositories(&world);
     a_scheduled_backup_ends_with_its_metaserver: a_killed_metaserver_leaves_no_process(&world);
 }
 
