@@ -26,8 +26,10 @@ impl FeatureLevel {
     pub const V4: FeatureLevel = FeatureLevel(4);
     /// The level of release 0.5.0.
     pub const V5: FeatureLevel = FeatureLevel(5);
+    /// The level of release 0.6.0.
+    pub const V6: FeatureLevel = FeatureLevel(6);
     /// The highest level that this build supports.
-    pub const LATEST: FeatureLevel = FeatureLevel::V5;
+    pub const LATEST: FeatureLevel = FeatureLevel::V6;
 
     /// Checks that a cluster at this level offers `feature`, which `needed` introduced.
     ///
@@ -125,6 +127,7 @@ features! {
     PrivateHomes: V5, "private home directories";
     Watching: V5, "watching directories for changes";
     Adoption: V5, "write-back in existing directories, below quotas and on client machines";
+    UndeleteOrder: V6, "keeping the last deleted version of a name as long as its earlier ones";
 }
 
 /// The version information that a program sends when it connects.

@@ -6,4 +6,4 @@ appVersion: 0.6.0
 kubeVersion: ">=1.26.0-0"
 annotations:
   # The highest level that this release supports.
-  quarry/feature-level: "5"
+  quarry/feature-level: "6"

@@ -10,6 +10,8 @@ use super::slots::SMALL_LEN_MAX;
 use super::throttle::RateLimit;
 use super::upload::FileKey;
 use super::{Copied, CopyRules, TreeOptions, TreeReport, local_error, same_destination};
+use crate::client::Client;
+use crate::client::fsck::KnownLoss;
 use crate::client::namespace::shown;
 use crate::file::progress::Progress;
 use quarry_common::error::{Code, Error, Result};
@@ -93,6 +95,10 @@ pub struct Transfer {
     refusal: OnceLock<Error>,
     /// The copies within the cluster of files with hard links, by source. All trees of a command share them.
     copies: Mutex<HashMap<Source, InodeId>>,
+    /// The chunks that a copy must not share in silence. They are fetched for the first file.
+    known_loss: tokio::sync::OnceCell<KnownLoss>,
+    /// The number of restored files that have lost data, and the path of the first.
+    pub(crate) restored_loss: Mutex<Option<(u64, Vec<u8>)>>,
 }
 
 /// The source of a copy: an inode, and the version of its snapshot unless it is live.
@@ -128,7 +134,15 @@ impl Transfer {
             is_full: AtomicBool::new(false),
             refusal: OnceLock::new(),
             copies: Mutex::default(),
+            known_loss: tokio::sync::OnceCell::new(),
+            restored_loss: Mutex::default(),
         }
+    }
+
+    /// The chunks that the cluster of `client` knew to be unreadable when this was first called.
+    pub(crate) async fn known_loss(&self, client: &Client) -> &KnownLoss {
+        let fetch = || Box::pin(KnownLoss::fetch(client));
+        self.known_loss.get_or_init(fetch).await
     }
 
     /// Sets a callback that receives each failure, skipped entry and warning of a tree as it occurs.

@@ -29,6 +29,21 @@ impl Damage {
     ///
     /// This visits only the groups of the named chunks, unless there are both suspects and down disks.
     pub(crate) fn unreadable(&self, map: &ClusterMap, down: &HashSet<DiskId>) -> Unreadable {
+        self.find_unreadable(map, down, |_| {})
+    }
+
+    /// Whether a disk has bad replicas that it has not named.
+    pub(crate) fn is_suspect(&self, disk: DiskId) -> bool {
+        self.suspects.contains(&disk)
+    }
+
+    /// Like [`Damage::unreadable`], and passes each chunk that it counts to `note`.
+    pub(crate) fn find_unreadable(
+        &self,
+        map: &ClusterMap,
+        down: &HashSet<DiskId>,
+        mut note: impl FnMut((PoolId, ChunkId)),
+    ) -> Unreadable {
         let depends_on = |pool: PoolId, row: &Row, is_bad: &dyn Fn(DiskId) -> bool| {
             let is_up = |disk| !down.contains(&disk);
             map.pool(pool).is_ok_and(|pool| {
@@ -37,7 +52,7 @@ impl Damage {
                     && copies(pool.redundancy, row, is_up) > 0
             })
         };
-        let is_suspect = |disk| self.suspects.contains(&disk);
+        let is_suspect = |disk| self.is_suspect(disk);
         // With all its disks up, repair soon either succeeds or reports a chunk as lost.
         let is_doubtful = |pool, row: &Row, bad: &[DiskId]| {
             row.chain().any(is_suspect)
@@ -49,6 +64,7 @@ impl Damage {
             // The pool may have been removed.
             if let Ok((_, row)) = map.locate(pool, chunk) {
                 if depends_on(pool, row, &|disk| bad.contains(&disk)) {
+                    note((pool, chunk));
                     found.chunks += 1
                 } else {
                     found.may_be_more |= is_doubtful(pool, row, bad)

@@ -216,7 +216,8 @@ pub(crate) fn prune(newest: &Summary, rule: &Retention) -> Result<()> {
     for name in names(dir, &prefix(newest.header.cluster))? {
         let path = dir.join(&name);
         let age = || fs::metadata(&path).ok()?.modified().ok()?.elapsed().ok();
-        if name.ends_with(PARTIAL) && age().is_some_and(|age| age > ABANDONED_AFTER) {
+        let is_partial = (name.strip_suffix(PARTIAL)).is_some_and(|name| name.ends_with(SUFFIX));
+        if is_partial && age().is_some_and(|age| age > ABANDONED_AFTER) {
             remove(&path)?;
         }
     }

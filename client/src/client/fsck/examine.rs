@@ -146,6 +146,8 @@ impl Checker {
             let mut findings = self.examine(access.clone(), batch, self.deep).await?;
             if self.repair {
                 Box::pin(self.repair_all(access.pool, &mut findings)).await?;
+            } else if self.deep {
+                Box::pin(self.report_losses(access, &findings)).await?;
             }
             let examined = Examined {
                 pool: access.pool,

@@ -9,11 +9,13 @@ mod disks;
 mod examine;
 mod files;
 mod judge;
+mod known_loss;
 mod repair;
 mod report;
 mod sources;
 mod unreadable;
 
+pub(crate) use known_loss::KnownLoss;
 pub use report::{
     AffectedFile, BadReplica, CountProblem, FileState, FsckEvent, FsckReport, ProblemKind,
     UncheckedDisk,

@@ -3,7 +3,7 @@
 use super::disks::{Location, PoolAccess};
 use super::examine::{Checker, task_failed};
 use super::judge::Finding;
-use super::report::ProblemKind;
+use super::report::{FileState, ProblemKind};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, DiskId, PoolId};
 use quarry_common::map::MemberState;
@@ -47,6 +47,18 @@ impl Checker {
             }
         }
         Ok(())
+    }
+
+    /// Tells the disks about the chunks that have no intact replica, as a failed read does. They quarantine their replicas,
+    /// so that the status counts the loss.
+    pub async fn report_losses(
+        self: &Arc<Self>,
+        access: &PoolAccess,
+        findings: &[Finding],
+    ) -> Result<()> {
+        let is_lost = |finding: &&Finding| matches!(finding.effect(), Some((FileState::Lost, _)));
+        let mut lost: Vec<Finding> = findings.iter().filter(is_lost).cloned().collect();
+        self.request(access, pending(&lost), &mut lost).await
     }
 
     async fn request(

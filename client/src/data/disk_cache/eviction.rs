@@ -76,7 +76,9 @@ fn visit(
                 .duration_since(about.modified()?)
                 .unwrap_or_default()
                 .as_secs();
-            if !file.file_name().to_string_lossy().starts_with("new-") {
+            let name = file.file_name();
+            let name = name.to_string_lossy();
+            if is_unit(&name) {
                 // Keep the seven highest bits.
                 let step = (age >> 7).next_power_of_two();
                 let bytes = about.blocks() * 512;
@@ -85,12 +87,23 @@ fn visit(
                     age - age % step,
                     CacheSpace { bytes, files: 1 },
                 )?;
-            } else if age > UNFINISHED_AGE {
+            } else if name.strip_prefix("new-").is_some_and(is_id) && age > UNFINISHED_AGE {
                 remove(&file.path())?;
             }
         }
     }
     Ok(())
+}
+
+fn is_id(text: &str) -> bool {
+    text.len() == 16 && u64::from_str_radix(text, 16).is_ok()
+}
+
+/// Whether a name has the form `POOL-CHUNK-NUMBER`. Other files are not the cache's to delete.
+fn is_unit(name: &str) -> bool {
+    let is_number = |text: &str| text.parse::<u64>().is_ok();
+    let parts: Vec<&str> = name.split('-').collect();
+    matches!(parts[..], [pool, chunk, number] if is_number(pool) && is_id(chunk) && is_number(number))
 }
 
 fn remove(path: &Path) -> io::Result<()> {

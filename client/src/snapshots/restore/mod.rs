@@ -178,7 +178,8 @@ impl Client {
     /// Returns the location of the replaced directories if they cannot be undeleted under their own names.
     ///
     /// # Errors
-    /// `NotFound` if `path` is not in the snapshot. If any entry cannot be copied, nothing is changed.
+    /// `NotFound` if `path` is not in the snapshot. If any entry cannot be copied, nothing is changed. `Io` after a
+    /// complete restore of files whose data is known to be lost.
     pub async fn restore(
         &self,
         path: &[u8],
@@ -203,7 +204,7 @@ impl Client {
             let present = self.live();
             let there = if_found(present.lstat(to).await)?;
             if let Some(there) = &there {
-                Box::pin(self.check_no_loss(&attr, to, there)).await?;
+                Box::pin(self.check_no_loss(&attr, to, there, transfer)).await?;
             }
             if attr.kind == FileKind::Directory
                 && let Some(there) = &there
@@ -223,9 +224,10 @@ impl Client {
                     settled.entry(dir).or_default();
                 }
                 if !settled.is_empty() {
-                    return self
+                    let replaced = self
                         .restore_contents((path, attr), (to, there), &settled, private, transfer)
-                        .await;
+                        .await?;
+                    return losses::check_restored(transfer).map(|()| replaced);
                 }
             }
             let place = present.resolve_parent(to).await?;
@@ -248,7 +250,9 @@ impl Client {
             };
             let restored = Box::pin(restored).await;
             let closed = reopened.close(&present).await;
-            restored.and_then(|replaced| closed.map(|()| replaced))
+            let replaced = restored?;
+            closed?;
+            losses::check_restored(transfer).map(|()| replaced)
         })
     }
 

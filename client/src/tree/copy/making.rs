@@ -309,6 +309,7 @@ impl Context {
         let kept = there.filter(|there| self.keep != Keep::All && there.kind == FileKind::File);
         let read = async {
             refused.map_or(Ok(()), Err)?;
+            Box::pin(self.check_source(&entry)).await?;
             let (wanted, options) = self.wanted(&entry.from, attr).await?;
             if let Some(kept) = kept.clone() {
                 let old =

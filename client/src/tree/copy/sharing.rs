@@ -6,7 +6,9 @@ use super::{Context, Entry, Keep};
 use crate::client::namespace::shown;
 use crate::context::attr_of;
 use quarry_common::error::{Code, Result};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::files::SharedContents;
+use quarry_common::wire::meta::settings::Purpose;
 use quarry_common::wire::meta::{Attr, Contents, FileKind, Op};
 
 impl Context {
@@ -21,6 +23,22 @@ impl Context {
             name: entry.name.clone(),
             mtime: (self.keep == Keep::All).then_some(attr.mtime),
         })
+    }
+
+    /// Fails if a copy would share data that is known to be lost. A restore is all or nothing, so it only notes that.
+    pub(super) async fn check_source(&self, entry: &Entry) -> Result<()> {
+        if entry.attr.stored == 0 {
+            return Ok(());
+        }
+        let known = self.transfer.known_loss(&self.source).await;
+        if self.purpose == Purpose::Copy {
+            return known.check(&self.source, &entry.attr, &entry.from).await;
+        }
+        if (known.affects(&self.source, &entry.attr, &entry.from)).await? {
+            let mut noted = lock(&self.transfer.restored_loss);
+            noted.get_or_insert_with(|| (0, entry.from.clone())).0 += 1;
+        }
+        Ok(())
     }
 
     /// Creates regular files that share the chunks of their sources.

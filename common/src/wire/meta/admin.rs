@@ -143,6 +143,7 @@ impl AdminOp {
             AdminOp::Scrub(
                 super::scrub::ScrubOp::BadChunks(_) | super::scrub::ScrubOp::Unreadable,
             ) => Revision::V4,
+            AdminOp::Scrub(super::scrub::ScrubOp::UnreadableChunks) => Revision::V6,
             AdminOp::Convert(super::convert::ConvertOp::Skipped) => Revision::V3,
             AdminOp::Workers(
                 WorkersOp::SyncTimes(_)

@@ -58,6 +58,10 @@ impl Trash {
             let path = item
                 .map_err(|error| io_error("list", folder, error))?
                 .path();
+            if !is_item(&path) {
+                tracing::warn!("ignoring {}: Quarry did not put it there", path.display());
+                continue;
+            }
             let since = fs::symlink_metadata(&path)
                 .and_then(|metadata| metadata.modified())
                 .map_err(|error| io_error("stat", &path, error))?;
@@ -166,6 +170,17 @@ fn suffix(open_number: OpenNumber) -> String {
     format!(".{:016x}.", open_number.0)
 }
 
+/// Whether a name ends like those that [`Trash::put`] gives: with an open number and a sequence number.
+fn is_item(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let mut parts = name.rsplit('.');
+    let has_count = parts
+        .next()
+        .is_some_and(|count| count.parse::<u64>().is_ok());
+    let is_open_number = |hex: &str| hex.len() == 16 && u64::from_str_radix(hex, 16).is_ok();
+    has_count && parts.next().is_some_and(is_open_number)
+}
+
 /// The sequence number of the item at `path`, if it was trashed under `open_number`.
 fn count_of(path: &Path, open_number: OpenNumber) -> Option<u64> {
     let name = path.file_name()?.to_str()?;
@@ -198,6 +213,19 @@ mod tests {
     use super::*;
 
     const LEN: u64 = 1 << 20;
+
+    #[test]
+    fn files_of_others_stay() {
+        let folder = tempfile::tempdir().unwrap();
+        let names = ["notes.txt", "dump.1", "a.0000000000000001.1"];
+        for name in names {
+            fs::write(folder.path().join(name), "x").unwrap();
+        }
+        let trash = Trash::open(folder.path(), OpenNumber(2)).unwrap();
+        trash.free(u64::MAX).unwrap();
+        let left = names.map(|name| folder.path().join(name).exists());
+        assert_eq!(left, [true, true, false]);
+    }
 
     /// A trash with three files, added an hour apart.
     fn filled() -> (tempfile::TempDir, Trash, SystemTime) {

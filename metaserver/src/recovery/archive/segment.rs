@@ -101,11 +101,14 @@ impl Segment {
         let parse = |name: &String| {
             let stem = name.strip_suffix(".log").or(name.strip_suffix(".end"))?;
             let mut parts = stem.strip_prefix(&prefix)?.split('-');
-            Some(Segment {
+            let segment = Segment {
                 path: dir.join(format!("{stem}.log")),
                 restored_at: Nanos(i64::from_str_radix(parts.next()?, 16).ok()?),
                 start: u64::from_str_radix(parts.next()?, 16).ok()?,
-            })
+            };
+            // A copy that a person has named after a segment is neither read nor deleted.
+            u32::from_str_radix(parts.next()?, 16).ok()?;
+            parts.next().is_none().then_some(segment)
         };
         let mut segments: Vec<Segment> = names.iter().filter_map(parse).collect();
         segments.dedup();

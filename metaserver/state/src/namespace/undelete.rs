@@ -6,6 +6,9 @@
 //! ancestor that has one. A removed directory is kept as long as anything that was removed from it. When it is purged
 //! as part of a tree, so are the records of earlier removals from it.
 //!
+//! From level 6 on, the last deleted version of a name outlasts its earlier ones, even if its own period is shorter.
+//! Otherwise `undelete` would take an earlier version for the last.
+//!
 //! Kept data is counted once, in the directory from which its last name was removed. The inode identifies that record
 //! ([`InodeRecord::removed_name`]), and the record follows changes to the inode, because a program can keep writing to
 //! an open file. Other removed names of the file are `spare`: one of them takes over the count if that record goes
@@ -23,10 +26,11 @@ use crate::format::records::{InodeRecord, Record};
 use crate::format::removed_record::RemovedRecord;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::time::Nanos;
+use quarry_common::version::Feature;
 use quarry_common::{Error, Result};
 use quarry_metaserver_store::{Family, KvRead, after_prefix, first_key, read_all, try_scan};
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 /// How long a removed directory waits for its shadows to be dropped before it is examined again.
 const SHADOWS_DROPPED_WITHIN_NS: i64 = 5_000_000_000;
@@ -88,6 +92,59 @@ pub fn until(txn: &mut Txn<'_>, directory: InodeId) -> OpResult<Option<Nanos>> {
         .0
         .saturating_add(i64::from(seconds) * 1_000_000_000);
     Ok((seconds > 0).then_some(Nanos(until)))
+}
+
+/// The expiry time of the first kept version of a name among `versions`.
+fn first_expiry(txn: &Txn<'_>, place: Place<'_>, versions: Range<u64>) -> OpResult<Option<Nanos>> {
+    let [from, to] = [versions.start, versions.end]
+        .map(|version| keys::removed(place.parent, place.name, Version(version)));
+    let mut found = None;
+    txn.scan(
+        Family::Removed,
+        &from,
+        Some(&to),
+        |_, removed: RemovedRecord| {
+            found = Some(removed.until);
+            Ok(ControlFlow::Break(()))
+        },
+    )?;
+    Ok(found)
+}
+
+/// The present time if a name that is removed now must be kept although its directory keeps none, because an earlier
+/// version of it is kept. [`expire`] then decides how long.
+pub(crate) fn until_without_period(txn: &mut Txn<'_>, place: Place<'_>) -> OpResult<Option<Nanos>> {
+    if txn.level() < Feature::UndeleteOrder.level() || until(txn, place.parent)?.is_some() {
+        return Ok(None);
+    }
+    Ok(first_expiry(txn, place, 0..u64::MAX)?.map(|_| txn.time()))
+}
+
+/// Keeps the last version of a name beyond its time while an earlier one is kept. Returns whether it is kept.
+fn outlast_earlier_versions(txn: &mut Txn<'_>, key: &[u8]) -> OpResult<bool> {
+    if txn.level() < Feature::UndeleteOrder.level() {
+        return Ok(false);
+    }
+    let (parent, name, at) = keys::parse_removed(key).map_err(OpError::Broken)?;
+    let place = Place { parent, name };
+    // This order skips the tombstones of a name that is replaced often only once.
+    if first_expiry(txn, place, at.0.saturating_add(1)..u64::MAX)?.is_some() {
+        return Ok(false);
+    }
+    let Some(earlier) = first_expiry(txn, place, 0..at.0)? else {
+        return Ok(false);
+    };
+    let until = Nanos(earlier.max(txn.time()).0.saturating_add(1));
+    set_expiry(txn, key, until).map(|()| true)
+}
+
+fn set_expiry(txn: &mut Txn<'_>, key: &[u8], until: Nanos) -> OpResult<()> {
+    let mut removed = find(txn, key)?;
+    txn.delete(Family::System, keys::expiry(removed.until, key));
+    txn.put(Family::System, keys::expiry(until, key), &Present);
+    removed.until = until;
+    txn.put(Family::Removed, key.to_vec(), &removed);
+    Ok(())
 }
 
 /// A time after the expiry of an entry that was removed from a directory, if any is kept. The directory must outlive
@@ -202,7 +259,7 @@ fn find(txn: &Txn<'_>, key: &[u8]) -> OpResult<RemovedRecord> {
 /// Keeps a removed directory beyond its time while entries that were removed from it are kept. Only a transaction can
 /// find that out for the other shards, so it is also kept until its shadows are dropped. Returns whether it is kept.
 fn postpone(txn: &mut Txn<'_>, key: &[u8]) -> OpResult<bool> {
-    let mut removed = find(txn, key)?;
+    let removed = find(txn, key)?;
     let until = match until_empty(txn, removed.inode)? {
         Some(until) => until,
         None if txn.referred_inode(removed.inode)?.shadowed_by().is_empty() => return Ok(false),
@@ -212,11 +269,7 @@ fn postpone(txn: &mut Txn<'_>, key: &[u8]) -> OpResult<bool> {
             removed.until.max(later)
         }
     };
-    txn.delete(Family::System, keys::expiry(removed.until, key));
-    txn.put(Family::System, keys::expiry(until, key), &Present);
-    removed.until = until;
-    txn.put(Family::Removed, key.to_vec(), &removed);
-    Ok(true)
+    set_expiry(txn, key, until).map(|()| true)
 }
 
 /// Purges a removed name, and orphans its inode if no other name refers to it. Returns the bytes that can no longer be
@@ -267,7 +320,8 @@ pub fn expire(txn: &mut Txn<'_>, wanted_len: u64, left: &mut usize) -> OpResult<
             break;
         }
         *left -= 1;
-        if !postpone(txn, &key)? {
+        let is_postponed = postpone(txn, &key)? || outlast_earlier_versions(txn, &key)?;
+        if !is_postponed {
             freed = freed.saturating_add(release(txn, &key)?);
         }
     }

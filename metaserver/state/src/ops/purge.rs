@@ -212,14 +212,11 @@ fn purge_tree(txn: &mut Txn<'_>, left: &mut usize) -> OpResult<bool> {
             names::relocate(txn, from, to, child.inode, &mut record)?;
         } else {
             let mut parent = txn.referred_inode(tree.inode)?;
-            names::remove(
-                txn,
-                tree.inode,
-                &mut parent,
-                &name,
-                child.inode,
-                &mut record,
-            )?;
+            let from = Place {
+                parent: tree.inode,
+                name: &name,
+            };
+            names::remove_until(txn, from, &mut parent, (child.inode, &mut record), None)?;
             txn.put_inode(tree.inode, &mut parent)?;
         }
         txn.put_inode(child.inode, &mut record)?;

@@ -1,6 +1,7 @@
 //! Snapshots, undelete and backups.
 
 pub(super) mod backups;
-pub(super) mod snapshot_figures;
+pub(super) mod lost_data;
+mod snapshot_figures;
 pub(super) mod snapshots;
 pub(super) mod undelete;

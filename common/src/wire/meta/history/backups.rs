@@ -62,6 +62,16 @@ impl BackupStatus {
         self.shorten();
     }
 
+    /// Replaces the paths with inode numbers, for a user who may be unable to list them.
+    pub fn hide_paths(&mut self) {
+        for gap in &mut self.gaps {
+            gap.path = format!("directory {}", gap.schedule.0).into_bytes();
+            if let Cause::Replaced(Some(moved)) = &mut gap.cause {
+                *moved = b"another path".to_vec();
+            }
+        }
+    }
+
     /// Limits the lists. Replaced directories go first, because no other list shows them.
     pub fn shorten(&mut self) {
         self.gaps

@@ -54,6 +54,9 @@ pub enum ScrubOp {
     /// Open to all users, from revision 4 on. → `Unreadable`
     #[doc(hidden)]
     Unreadable,
+    /// Names the chunks that `Unreadable` counts. Open to all users, from revision 6 on. → `UnreadableChunks`
+    #[doc(hidden)]
+    UnreadableChunks,
 }
 
 /// A change to the scope or the interval of scrubbing.
@@ -94,6 +97,14 @@ pub enum ScrubReply {
     /// The effect of the bad replicas.
     #[doc(hidden)]
     Unreadable(Unreadable),
+    /// The chunks that have no good replica on a disk that is up.
+    #[doc(hidden)]
+    UnreadableChunks {
+        /// Some or all of them.
+        chunks: Vec<(PoolId, ChunkId)>,
+        /// Whether there may be others.
+        is_incomplete: bool,
+    },
 }
 
 /// The data that cannot be read because some of its replicas or fragments are bad, and the others are down.

@@ -69,9 +69,14 @@ impl ClusterService {
             AdminOp::Reclaiming => Ok(AdminReply::Reclaiming(
                 self.handle_refused_writer() || self.is_settling(),
             )),
-            AdminOp::Backups => Box::pin(self.backup_status())
-                .await
-                .map(AdminReply::Backups),
+            AdminOp::Backups => {
+                let mut status = Box::pin(self.backup_status()).await?;
+                let acts_as_admin = act_as.as_ref().is_none_or(|caller| caller.superuser);
+                if self.check_admin(peer).is_err() || !acts_as_admin {
+                    status.hide_paths();
+                }
+                Ok(AdminReply::Backups(status))
+            }
             AdminOp::Faults(op) => Box::pin(self.faults_op(peer, op))
                 .await
                 .map(AdminReply::Faults),

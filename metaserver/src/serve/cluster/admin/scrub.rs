@@ -24,7 +24,7 @@ use quarry_metaserver_state::cluster::scrub;
 use quarry_metaserver_state::format::keys::{self, SystemKey};
 use quarry_metaserver_state::machine::command::Action;
 use quarry_metaserver_store::{Family, blocking};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -37,6 +37,9 @@ const FIRST_REPORT_WAIT: Duration = Duration::from_millis(1_500);
 
 /// The timeout for telling a dataserver about new orders.
 const WAKE_WAIT: Duration = Duration::from_secs(1);
+
+/// The most chunks in the reply to [`ScrubOp::UnreadableChunks`].
+const NAMED_CHUNKS_MAX: usize = 1 << 14;
 
 type Chunks = Vec<(PoolId, ChunkId)>;
 
@@ -109,6 +112,7 @@ impl ClusterService {
                 peer.user()?;
                 Ok(ScrubReply::Unreadable(blocking(|| self.unreadable())))
             }
+            ScrubOp::UnreadableChunks => Ok(blocking(|| self.unreadable_chunks())),
             ScrubOp::Referenced { pool, first, last } => {
                 peer.dataserver()?;
                 let page = list_inventory(&*self.shard, pool, first..=last).await;
@@ -136,14 +140,39 @@ impl ClusterService {
         Ok(())
     }
 
-    fn unreadable(&self) -> Unreadable {
+    fn down_disks(&self) -> HashSet<DiskId> {
         let (map, health) = (self.map(), self.health());
         let disks = map.topology.disks.iter();
         let down = disks.filter(|(id, disk)| !health.is_read(**id, disk));
-        let down = down.map(|(id, _)| *id).collect();
-        // Heartbeats need this lock.
-        drop(health);
-        self.state.scrub_reports.damage().unreadable(&map, &down)
+        down.map(|(id, _)| *id).collect()
+    }
+
+    fn unreadable(&self) -> Unreadable {
+        let damage = self.state.scrub_reports.damage();
+        damage.unreadable(&self.map(), &self.down_disks())
+    }
+
+    /// Every copy asks this, so a cluster without bad replicas answers at once.
+    fn unreadable_chunks(&self) -> ScrubReply {
+        let reports = &self.state.scrub_reports;
+        let mut chunks = Vec::new();
+        let mut is_incomplete = false;
+        if !lock(&reports.bad_chunks).is_empty() {
+            let damage = reports.damage();
+            let note = |chunk| chunks.push(chunk);
+            let found = damage.find_unreadable(&self.map(), &self.down_disks(), note);
+            let hides_loss = |(report, _): &(ScrubReport, Instant)| {
+                report.lost > 0 && damage.is_suspect(report.disk)
+            };
+            is_incomplete = found.may_be_more
+                || chunks.len() > NAMED_CHUNKS_MAX
+                || reports.lock().values().any(hides_loss);
+            chunks.truncate(NAMED_CHUNKS_MAX);
+        }
+        ScrubReply::UnreadableChunks {
+            chunks,
+            is_incomplete,
+        }
     }
 
     /// Notes a dataserver's reports on its own disks, and returns its orders.

@@ -11,7 +11,7 @@ pub mod entry;
 pub mod links;
 pub(crate) mod primary;
 
-use super::{access, acls};
+use super::{access, acls, undelete};
 use crate::engine::sharding::crossing;
 use crate::engine::txn::{Actor, Txn};
 use crate::engine::usage;
@@ -23,6 +23,7 @@ use crate::format::refusal::{Name, Refusal, Subject};
 use crate::namespace::subtrees;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::NAME_LEN_MAX;
+use quarry_common::time::Nanos;
 use quarry_common::version::FeatureLevel;
 use quarry_common::{Error, Result};
 
@@ -146,10 +147,22 @@ pub fn remove(
     inode: InodeId,
     record: &mut InodeRecord,
 ) -> OpResult<()> {
-    crossing::check_unshadowed(txn, record)?;
     let from = Place { parent, name };
+    let kept_until = undelete::until_without_period(txn, from)?;
+    remove_until(txn, from, parent_record, (inode, record), kept_until)
+}
+
+/// Like [`remove`], and keeps the name at least until `kept_until`, whatever earlier versions it has.
+pub(crate) fn remove_until(
+    txn: &mut Txn<'_>,
+    from: Place<'_>,
+    parent_record: &mut InodeRecord,
+    (inode, record): (InodeId, &mut InodeRecord),
+    kept_until: Option<Nanos>,
+) -> OpResult<()> {
+    crossing::check_unshadowed(txn, record)?;
     let named_at = entry::remove(txn, from, parent_record, record.kind)?;
-    links::remove(txn, from, inode, record, named_at, None)
+    links::remove(txn, from, inode, record, named_at, kept_until)
 }
 
 /// Moves a name of an inode to a free place, and writes both directories.

@@ -187,6 +187,31 @@ mod tests {
     }
 
     #[test]
+    fn the_last_version_outlasts_the_others_however_the_period_changes() {
+        const PERIODS: [u32; 3] = [0, 10, 1_000];
+        for number in 0..PERIODS.len().pow(4) {
+            let mut world = keeping(0);
+            let dir = InodeId::ROOT;
+            let mut last = None;
+            for step in 0..4 {
+                let seconds = Some(PERIODS[number / PERIODS.len().pow(step) % PERIODS.len()]);
+                world.op(&root(), Op::SetUndelete { dir, seconds }).unwrap();
+                last = Some(world.put(dir, "f", b"contents").inode);
+                world.unlink(&root(), dir, "f").unwrap();
+                world.time_us += 1_000_000;
+            }
+            for seconds in [20, 500, 476, 1, 1, 1, 1, 1] {
+                world.time_us += seconds * 1_000_000;
+                purge(&mut world, 0);
+                let newest = removed(&world, dir).pop().map(|one| one.attr.inode);
+                assert!(newest.is_none() || newest == last, "{number}");
+            }
+            assert_eq!(removed(&world, dir), [], "{number}");
+            assert_eq!(faults(&*world.kv), Vec::<String>::new());
+        }
+    }
+
+    #[test]
     fn undelete_needs_permission_to_remove_the_name() {
         let mut world = keeping(60);
         world.create(&root(), InodeId::ROOT, "f", 0o666).unwrap();
