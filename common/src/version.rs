@@ -128,6 +128,8 @@ features! {
     Watching: V5, "watching directories for changes";
     Adoption: V5, "write-back in existing directories, below quotas and on client machines";
     UndeleteOrder: V6, "keeping the last deleted version of a name as long as its earlier ones";
+    CursorPaths: V6, "noticing that the path of a cursor leads to another directory";
+    MachineSuperuser: V6, "devices, purges and long snapshot locks for the root of a machine with --root";
 }
 
 /// The version information that a program sends when it connects.

@@ -51,6 +51,7 @@ class Tree:
         assert not wrong, [(path, tree.get(path), self.entries.get(path)) for path in sorted(wrong)[:10]]
 
 
+MACHINE = "watcher"
 WATCH = "watch /tree --cursor replica --existing --json"
 
 
@@ -64,7 +65,7 @@ class Replica:
         self.start()
 
     def start(self):
-        self.process = subprocess.Popen(command_line("root", *WATCH.split()), stdout=self.output)
+        self.process = subprocess.Popen(command_line(MACHINE, *WATCH.split()), stdout=self.output)
 
     def stop(self):
         self.process.kill()
@@ -85,15 +86,15 @@ class Replica:
     def restored(self):
         """The cursor must refuse to continue."""
         self.stop()
-        done = subprocess.run(command_line("root", *WATCH.split(), "--once"), capture_output=True, check=False)
+        done = subprocess.run(command_line(MACHINE, *WATCH.split(), "--once"), capture_output=True, check=False)
         assert b"--forget" in done.stderr, done
-        quarry("root", "watch /tree --cursor replica --forget")
+        quarry(MACHINE, "watch /tree --cursor replica --forget")
         self.start_again()
 
     def verify(self):
         self.stop()
         for attempts_left in reversed(range(20)):
-            for line in quarry("root", f"{WATCH} --once").splitlines():
+            for line in quarry(MACHINE, f"{WATCH} --once").splitlines():
                 self.tree.apply(line)
             try:
                 self.tree.check(quarry("root", "find /tree --json"), "/tree")
@@ -104,7 +105,7 @@ class Replica:
                     raise
                 time.sleep(0.5)
         log(f"{len(self.tree.entries)} entries are equal after {self.tree.position[0]} batches")
-        quarry("root", "watch /tree --cursor replica --forget")
+        quarry(MACHINE, "watch /tree --cursor replica --forget")
 
 
 if __name__ == "__main__":

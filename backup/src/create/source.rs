@@ -12,11 +12,9 @@ use quarry_client::{Client, LocatedSnapshot, SnapshotSelector, escaped};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::time::Nanos;
+use quarry_common::wire::meta::backups::{HOLD_PREFIX, SNAPSHOT_PREFIX};
 use quarry_common::wire::meta::{Snapshot, SnapshotChange, Touched};
 use std::collections::HashSet;
-
-/// The name prefix of the snapshots that backups take. The backup id follows.
-const NAME: &str = "backup-";
 
 /// With more changes than this, a full walk is just as fast.
 const TOUCHED_MAX: usize = 1 << 20;
@@ -35,7 +33,7 @@ pub struct Source {
 
 /// The prefix of this repository's snapshot holds. A space and the backup id follow.
 fn hold_prefix(repository: &Repository) -> String {
-    format!("backup {}", repository.id)
+    format!("{HOLD_PREFIX}{}", repository.id)
 }
 
 /// The backup that has placed a hold with this prefix.
@@ -46,7 +44,7 @@ fn holder(hold: &str, hold_prefix: &str) -> Option<BackupId> {
 /// Whether a backup took the snapshot, rather than a user.
 fn is_taken_for_backup(snapshot: &Snapshot) -> bool {
     let name = std::str::from_utf8(&snapshot.name).ok();
-    let id = name.and_then(|name| name.strip_prefix(NAME));
+    let id = name.and_then(|name| name.strip_prefix(SNAPSHOT_PREFIX));
     id.is_some_and(|id| BackupId::parse(id).is_some())
 }
 
@@ -84,7 +82,7 @@ impl Source {
         let LocatedSnapshot { dir, snapshot } = match at {
             Some(at) => client.locate_snapshot(path, at).await?,
             None => {
-                let name = format!("{NAME}{}", run.id);
+                let name = format!("{SNAPSHOT_PREFIX}{}", run.id);
                 let taken = client.take_snapshot(path, name.as_bytes()).await;
                 let snapshot = taken.map_err(|error| match error.code {
                     Code::NotPermitted => {
@@ -298,7 +296,7 @@ mod tests {
         assert_eq!(changes("monday", both(), &[&one]), [let_go(&other)]);
         assert_eq!(changes("monday", both(), &[&one, &other]), []);
         assert_eq!(changes("monday", vec!["backup x 1".into()], &[]), []);
-        let taken = format!("{NAME}{one}");
+        let taken = format!("{SNAPSHOT_PREFIX}{one}");
         assert_eq!(changes(&taken, both(), &[&other]), [let_go(&one)]);
         let all = [let_go(&one), let_go(&other), SnapshotChange::Delete];
         assert_eq!(changes(&taken, both(), &[]), all[..2]);

@@ -128,11 +128,8 @@ impl Client {
     ///
     /// # Errors
     /// Only if the whole request fails. Each inode has its own result.
-    pub(crate) async fn paths(
-        &self,
-        base: InodeId,
-        inodes: &[InodeId],
-    ) -> Result<Vec<Result<Vec<u8>>>> {
+    #[doc(hidden)]
+    pub async fn paths(&self, base: InodeId, inodes: &[InodeId]) -> Result<Vec<Result<Vec<u8>>>> {
         let read = Read::Paths {
             view: self.view(),
             base,

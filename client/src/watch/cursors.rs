@@ -8,9 +8,9 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Uid};
 use quarry_common::time::Nanos;
 use quarry_common::version::Feature;
-use quarry_common::wire::meta::cursor::CursorName;
-use quarry_common::wire::meta::{Op, OpReply, Snapshot, SnapshotChange};
-use std::collections::{BTreeMap, VecDeque};
+use quarry_common::wire::meta::cursor::{CursorName, CursorPath, MACHINE_SEPARATOR, is_bound};
+use quarry_common::wire::meta::{AdminOp, Op, OpReply, Snapshot, SnapshotChange};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The stored position of a [`ChangeFeed`](super::ChangeFeed).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,6 +22,8 @@ pub struct Cursor {
     pub uid: Uid,
     /// Its name. That of a temporary cursor starts with `~`.
     pub name: String,
+    /// The client machine whose cursor it is, if any.
+    pub machine: Option<String>,
     /// The changes up to this time were acknowledged.
     pub position: Nanos,
     /// When it expires, unless it is used.
@@ -67,12 +69,63 @@ impl Client {
             .collect())
     }
 
+    /// The name under which the cluster stores a cursor of this client.
+    pub(super) async fn stored_name(&self, name: &str) -> Result<String> {
+        Ok(match self.own_machine().await? {
+            Some(machine) => format!("{name}{MACHINE_SEPARATOR}{}", machine.name),
+            None => name.to_owned(),
+        })
+    }
+
+    /// Like [`Client::positions`], but a machine continues the cursor that release 0.5.0 stored without the machine's name.
+    pub(super) async fn own_positions(
+        &self,
+        dir: InodeId,
+        uid: Uid,
+        name: &str,
+    ) -> Result<VecDeque<Position>> {
+        let own = self.positions(dir, uid, name).await?;
+        let Some((plain, _)) = name.split_once(MACHINE_SEPARATOR) else {
+            return Ok(own);
+        };
+        let mut earlier = self.positions(dir, uid, plain).await?;
+        let is_continued = |last: &Position| {
+            let follows = |first: &Position| first.name.step == last.name.step + 1;
+            !is_bound(&last.snapshot.name) && own.front().is_none_or(follows)
+        };
+        if !earlier.back().is_some_and(is_continued) {
+            earlier.clear();
+        }
+        earlier.extend(own);
+        Ok(earlier)
+    }
+
+    /// Records to which directory the path of a named cursor leads, or forgets that. Does nothing below feature level 6.
+    pub(super) async fn bind_cursor(
+        &self,
+        name: &str,
+        path: &[u8],
+        dir: Option<InodeId>,
+    ) -> Result<()> {
+        let names = path.split(|byte| *byte == b'/');
+        let names: Vec<&[u8]> = names.filter(|name| !matches!(*name, b"" | b".")).collect();
+        let place = CursorPath {
+            name: name.to_owned(),
+            path: names.join(&b'/'),
+            dir,
+        };
+        match self.admin(AdminOp::BindCursor(place)).await {
+            Err(error) if error.code == Code::NotSupported => Ok(()),
+            bound => bound.map(drop),
+        }
+    }
+
     /// Takes a snapshot, or finds the one that an interrupted attempt has taken.
     pub(super) async fn take_position(&self, dir: InodeId, name: &CursorName) -> Result<Position> {
         let error = match self
             .mutate(Op::TakeSnapshot {
                 dir,
-                name: name.to_request(),
+                name: name.to_bound_request(),
             })
             .await
         {
@@ -114,7 +167,7 @@ impl Client {
 
     /// Deletes a cursor, and returns whether it existed. The newest snapshot goes first, so that no batch is skipped.
     pub(super) async fn drop_positions(&self, dir: InodeId, uid: Uid, name: &str) -> Result<bool> {
-        let positions = self.positions(dir, uid, name).await?;
+        let positions = self.own_positions(dir, uid, name).await?;
         for position in positions.iter().rev() {
             self.drop_position(position).await?;
         }
@@ -122,27 +175,55 @@ impl Client {
     }
 
     /// Deletes a cursor of the directory at `path`, also one that was lost, and returns whether it still existed. The
-    /// directory's owner and admins may delete the cursor of another `owner`, whose watcher then gets an error.
+    /// directory's owner and admins may delete the cursor of another `owner`, whose watcher then gets an error. They
+    /// name that of a client machine as `NAME@MACHINE`.
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`, `AccessDenied`, `NotPermitted`.
     pub async fn forget_cursor(&self, path: &[u8], name: &str, owner: Option<Uid>) -> Result<bool> {
         let (dir, own) = (self.directory(path).await?, self.own_uid().await?);
         let uid = owner.unwrap_or(own);
-        let has_existed = self.drop_positions(dir, uid, name).await?;
-        if uid == own && !name.starts_with('~') {
-            let name = checked(name.to_owned())?;
+        if uid != own || name.contains(MACHINE_SEPARATOR) {
+            return self.drop_positions(dir, uid, name).await;
+        }
+        let stored = self.stored_name(name).await?;
+        let has_existed = self.drop_positions(dir, uid, &stored).await?;
+        if !name.starts_with('~') {
+            checked(name.to_owned())?;
             let clearing = CursorName {
                 uid,
                 lifetime: 0,
                 incarnation: self.incarnation(),
                 step: 1,
-                name,
+                name: stored,
             };
+            self.bind_cursor(&clearing.name, path, None).await?;
             self.drop_position(&self.take_position(dir, &clearing).await?)
                 .await?;
         }
         Ok(has_existed)
+    }
+
+    /// Returns the directories above, at or below `path` whose cursors may hold files that were deleted there.
+    ///
+    /// # Errors
+    /// Those of any metaserver request.
+    #[doc(hidden)]
+    pub async fn watched_around(&self, path: &[u8]) -> Result<BTreeSet<Vec<u8>>> {
+        let mut watched = BTreeSet::new();
+        let slashes = (0..path.len()).filter(|at| path[*at] == b'/');
+        for above in slashes.map(|at| &path[..at.max(1)]) {
+            let positions = async { self.all_positions(self.directory(above).await?).await };
+            match positions.await {
+                Err(error) if is_gone(&error) => {}
+                positions => watched.extend(positions?.next().map(|_| above.to_vec())),
+            }
+        }
+        match self.cursors(path).await {
+            Err(error) if is_gone(&error) => {}
+            below => watched.extend(below?.into_iter().map(|cursor| cursor.dir)),
+        }
+        Ok(watched)
     }
 
     /// Lists the cursors of all users, in the directory at `path` and in those below it that the caller can find.
@@ -163,10 +244,12 @@ impl Client {
                 let expires_at = name.expires_at(snapshot.at);
                 let key = (dir.clone(), name.uid, name.name.clone());
                 let (dir, position) = (dir.clone(), snapshot.taken_at());
+                let mut parts = name.name.splitn(2, MACHINE_SEPARATOR).map(str::to_owned);
                 let first = Cursor {
                     dir,
                     uid: name.uid,
-                    name: name.name,
+                    name: parts.next().unwrap_or_default(),
+                    machine: parts.next(),
                     position,
                     expires_at,
                 };

@@ -13,7 +13,7 @@ use cursors::Position;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::Snapshot;
-use quarry_common::wire::meta::cursor::{CursorName, LIFETIME_MAX};
+use quarry_common::wire::meta::cursor::{CursorName, LIFETIME_MAX, MACHINE_SEPARATOR};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -48,7 +48,7 @@ pub struct Batch {
     /// Applied in this order, they turn the older state into the newer one. Each path is relative to the directory, and
     /// refers to the tree after the changes before it.
     pub changes: Vec<Difference>,
-    /// The newer state. It exists until the next batch is acknowledged.
+    /// The newer state. It exists until the next batch is acknowledged, but no longer than the cursor's lifetime.
     pub snapshot: Snapshot,
     /// Reads that snapshot, in which `/` is the directory.
     pub view: Client,
@@ -62,6 +62,8 @@ pub struct ChangeFeed {
     next: CursorName,
     /// The acknowledged state, and any later ones.
     positions: VecDeque<Position>,
+    /// The snapshot of the last batch, if a later state without a difference has been acknowledged.
+    last_batch: Option<Position>,
     /// When the newest of them was taken, if by this watcher.
     taken_at: Option<Instant>,
     /// Whether the second position was returned as a batch.
@@ -93,7 +95,12 @@ impl Client {
                 return Err(Error::new(Code::Invalid, text));
             }
             let (dir, uid) = (self.directory(path).await?, self.own_uid().await?);
-            let positions = self.positions(dir, uid, &name).await?;
+            let name = self.stored_name(&name).await?;
+            if !name.starts_with('~') {
+                let bound = self.bind_cursor(&name, path, Some(dir)).await;
+                bound.map_err(|error| error.context(shown(path)))?;
+            }
+            let positions = self.own_positions(dir, uid, &name).await?;
             let newest = positions.iter().map(|position| position.name.step).max();
             let mut watcher = ChangeFeed {
                 client: self.until_restore(),
@@ -106,6 +113,7 @@ impl Client {
                     name,
                 },
                 positions,
+                last_batch: None,
                 taken_at: None,
                 is_reported: false,
             };
@@ -171,8 +179,8 @@ impl ChangeFeed {
             }
             let (old, new) = (&self.positions[0], &self.positions[1]);
             let changes = changes::between(&self.client, old, new).await?;
-            self.is_reported = true;
             if !changes.is_empty() {
+                self.is_reported = true;
                 return Ok(Some(Batch {
                     number: new.name.step,
                     is_repeated,
@@ -180,10 +188,39 @@ impl ChangeFeed {
                     snapshot: new.snapshot.clone(),
                     view: self.client.in_snapshot(&new.snapshot, b"/"),
                 }));
-            } else if !is_repeated {
-                return self.acknowledge().await.map(|()| None);
+            }
+            self.skip().await?;
+            if !is_repeated {
+                return Ok(None);
             }
         }
+    }
+
+    /// Moves the cursor to its next snapshot, which shows no difference. Readers may still use that of the last batch.
+    async fn skip(&mut self) -> Result<()> {
+        let now = self.positions[1].snapshot.at.time();
+        let is_expired = |old: &Position| old.name.expires_at(old.snapshot.at) < now;
+        if self.last_batch.as_ref().is_some_and(is_expired) {
+            self.drop_last_batch().await?;
+        }
+        let old = &self.positions[0];
+        // Another machine would continue a snapshot that does not name this one.
+        let is_own = old.name.name == self.next.name;
+        if self.last_batch.is_none() && old.name.step > 0 && is_own && !is_expired(old) {
+            self.last_batch = self.positions.pop_front();
+        } else {
+            self.client.drop_position(old).await?;
+            self.positions.pop_front();
+        }
+        Ok(())
+    }
+
+    async fn drop_last_batch(&mut self) -> Result<()> {
+        if let Some(old) = &self.last_batch {
+            self.client.drop_position(old).await?;
+            self.last_batch = None;
+        }
+        Ok(())
     }
 
     /// Whether something may have changed, or the cursor must be renewed.
@@ -215,6 +252,7 @@ impl ChangeFeed {
     /// Those of any metaserver request.
     pub async fn acknowledge(&mut self) -> Result<()> {
         if self.is_reported {
+            self.drop_last_batch().await?;
             self.client.drop_position(&self.positions[0]).await?;
             self.positions.pop_front();
             self.is_reported = false;
@@ -238,7 +276,8 @@ impl ChangeFeed {
     fn lost(&self, why: &str) -> Error {
         let mut text = format!("{}: cannot continue to watch: {why}", self.path);
         if !self.next.is_temporary() {
-            let (name, path) = (&self.next.name, &self.path);
+            let name = self.next.name.split(MACHINE_SEPARATOR).next();
+            let (name, path) = (name.unwrap_or_default(), &self.path);
             text += &format!(
                 "; unless another watcher uses it, start again after 'quarry watch --forget --cursor {name} {path}'"
             );

@@ -4,6 +4,7 @@ use super::names::name;
 use super::reply::unexpected;
 use crate::unix_millis;
 use quarry_client::Client;
+use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::dashboard::{
     ConnectedClient, DashboardOp, DashboardReply, Latency, ListedSchedule, Sample,
 };
@@ -80,9 +81,21 @@ fn gateway(gateway: &GatewayInfo) -> Value {
 
 pub async fn schedules(client: &Client) -> Result<Value> {
     let reply = client.dashboard(DashboardOp::Schedules).await?;
-    let DashboardReply::Schedules { schedules, more } = reply else {
+    let DashboardReply::Schedules {
+        mut schedules,
+        more,
+    } = reply
+    else {
         return Err(unexpected());
     };
+    // The leader leaves out the paths that cross shards, unless the user is an admin.
+    for listed in schedules.iter_mut().filter(|listed| listed.path.is_empty()) {
+        let found = client.paths(InodeId::ROOT, &[listed.schedule.dir]).await?;
+        if let Some(Ok(path)) = found.first() {
+            listed.path = [b"/", &path[..]].concat();
+        }
+    }
+    schedules.retain(|listed| !listed.path.is_empty());
     let schedules: Vec<Value> = schedules.iter().map(schedule).collect();
     Ok(json!({ "schedules": schedules, "more": more }))
 }

@@ -98,6 +98,7 @@ impl MountState {
     ) -> FsResult<Attr> {
         let _locked = self.kernel.mark_locked(number);
         let inode = self.live_inode(number)?;
+        self.check_root().await?;
         self.check_name_of(inode, requester.pid).await?;
         let set = self.permissions.to_cluster_ids(change.attributes());
         let with_size = SetAttr {

@@ -255,6 +255,7 @@ impl MountState {
     ) -> FsResult<()> {
         let _locked = self.kernel.mark_locked(parent);
         let client = self.permissions.client(&self.client, requester);
+        self.check_root().await?;
         let parent = self.live_dir(parent, name)?;
         self.flush_deferred_by_name(requester, parent, name).await?;
         if let Some(inode) = self.temporary.find_new(parent, name) {
@@ -304,6 +305,7 @@ impl MountState {
     ) -> FsResult<()> {
         let _locked = self.kernel.mark_locked(parent);
         let client = self.permissions.client(&self.client, requester);
+        self.check_root().await?;
         let parent = self.live_dir(parent, name)?;
         let _changing = self.changing_names.mark((parent, name.into()));
         let op = || Op::Rmdir {
@@ -326,6 +328,7 @@ impl MountState {
         let _locked = [from, to].map(|dir| self.kernel.mark_locked(dir));
         let _moving = (from != to).then(|| self.moving.mark(()));
         let client = self.permissions.client(&self.client, requester);
+        self.check_root().await?;
         let from = self.live_dir(from, from_name)?;
         let to = self.live_dir(to, to_name)?;
         self.flush_deferred_by_name(requester, from, from_name)

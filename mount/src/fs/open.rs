@@ -277,7 +277,7 @@ impl MountState {
         if is_allowed && self.permissions.overrides_modes() {
             // The kernel has checked the caller.
             let attr = self.client.stat_inode(inode).await?;
-            if !self.permissions.spares(&attr) {
+            if !(self.squashed(inode).await?).is_some_and(|ids| ids.spares(attr.uid)) {
                 return Ok((self.client.shared_file(&attr)?, attr));
             }
         }
@@ -388,6 +388,7 @@ impl MountState {
     }
 
     pub async fn sync(&self, open: Arc<OpenFile>) -> FsResult<()> {
+        self.check_root().await?;
         if let Err(error) = open.file.sync().await {
             self.take_unreported(open.file.inode());
             Box::pin(self.drop_lost_pages(&open)).await;

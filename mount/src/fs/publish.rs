@@ -3,6 +3,7 @@
 use crate::coherence::file::ranges::ALL;
 use crate::fuse::errno::FsResult;
 use crate::state::MountState;
+use fuser::Errno;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, FileKind};
@@ -44,6 +45,21 @@ impl MountState {
             Err(error) if matches!(error.code, Code::Stale | Code::AccessDenied) => Ok(inode),
             found => Ok(found?.parent),
         }
+    }
+
+    /// Fails if the mount's root is in a tree that was removed in one step, as by a rollback of a directory above it.
+    pub async fn check_root(&self) -> FsResult<()> {
+        let mut inode = self.inodes.root();
+        while inode != InodeId::ROOT {
+            if inode.holds_removed_trees() {
+                return Err(Errno::ENOENT.into());
+            }
+            let parent = Box::pin(self.parent_of(inode)).await?;
+            if std::mem::replace(&mut inode, parent) == parent {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Whether the only name of a file is in a tree that was removed in one step. A working directory can lead there.

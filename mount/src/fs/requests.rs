@@ -317,6 +317,7 @@ impl Filesystem for FileSystem {
         let (thread, requester) = (request.pid(), Requester::of(request));
         let work = move |state: Arc<MountState>| async move {
             let want = AccessMask::of_open(flags.0);
+            state.check_root().await?;
             state.check_squashed(requester, number, want).await?;
             // An NFS server opens files by their handles, and does not retry.
             let may_retry = state.open_retries.begin(thread) && state.export.is_none();
@@ -597,6 +598,7 @@ impl Filesystem for FileSystem {
             return self.answer(request, "opendir", reply, work, snapshots::opened);
         }
         let work = move |state: Arc<MountState>| async move {
+            state.check_root().await?;
             state.check_squashed(requester, number, want).await?;
             state.opendir(number).await
         };

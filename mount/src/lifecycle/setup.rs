@@ -170,13 +170,15 @@ pub async fn new_state(
         None => client.stat(subdir).await?,
     };
     if permissions.is_subtree() {
-        // The ancestors of a machine's directories cannot be listed.
-        let inside = client
-            .read(Read::ListXattr {
-                view: View::Live,
-                inode: root.inode,
-            })
-            .await;
+        let read = Read::ListXattr {
+            view: View::Live,
+            inode: root.inode,
+        };
+        let mut inside = client.read(read).await.map(drop);
+        if inside.is_err() {
+            // A machine with several directories may list their ancestors.
+            inside = (client.list_page(root.inode, None, 1, false).await).map(drop);
+        }
         inside.map_err(|error| {
             error.context(format!("cannot mount {}", String::from_utf8_lossy(subdir)))
         })?;
@@ -222,6 +224,7 @@ pub async fn new_state(
     let state = Arc::new_cyclic(|itself| MountState {
         itself: itself.clone(),
         writeback,
+        squash_cache: Mutex::default(),
         writable_streams: Mutex::default(),
         temporary: TemporaryFiles::new(client.clone(), root.inode, store.clone()),
         kernel: Kernel::new(client.clone(), inodes.clone(), restart.names.clone(), place),

@@ -3,7 +3,7 @@
 
 pub mod access;
 pub mod requester;
-mod squash;
+pub mod squash;
 
 use crate::permissions::requester::Requester;
 use quarry_client::{Author, Client};
@@ -29,11 +29,7 @@ pub enum PermissionMode {
     /// ids only as the owner of new inodes.
     Subtree,
     /// Like `Callers`, with a machine's client file. Unless it `has_root`, the cluster treats root as `nobody`.
-    Machine {
-        has_root: bool,
-        /// The owners whose files the mount's own requests reach only as their modes allow: root and the admins.
-        spared: Vec<Uid>,
-    },
+    Machine { has_root: bool },
     /// Every request runs as the user of the client file, and the cluster checks permissions.
     SingleUser(SingleUser),
 }
@@ -77,16 +73,11 @@ impl PermissionMode {
         let Some(Machine { grant, .. }) = client.own_machine().await? else {
             return Ok((PermissionMode::new(&client.user().await?, local), true));
         };
-        let (has_root, mut spared) = (grant.root, Vec::new());
+        let has_root = grant.root;
         if !has_root {
             client.act_for_any_user();
-            let admins = accounts.users.iter().filter(|user| user.admin);
-            spared.extend(admins.map(|user| user.uid).chain([Uid(0)]));
         }
-        Ok((
-            PermissionMode::Machine { has_root, spared },
-            !grant.read_only,
-        ))
+        Ok((PermissionMode::Machine { has_root }, !grant.read_only))
     }
 
     /// The mode with `-o containers` for the directory `root`. It is unchanged if the user lacks the rights.
@@ -96,10 +87,8 @@ impl PermissionMode {
     pub async fn for_containers(self, client: &Client, root: InodeId) -> Result<PermissionMode> {
         let one = match &self {
             PermissionMode::SingleUser(one) => one,
-            PermissionMode::Machine { has_root: true, .. } => return Ok(PermissionMode::Subtree),
-            PermissionMode::Machine {
-                has_root: false, ..
-            } => {
+            PermissionMode::Machine { has_root: true } => return Ok(PermissionMode::Subtree),
+            PermissionMode::Machine { has_root: false } => {
                 let text = "-o containers and -o export need a machine whose root is not squashed: \
                             an admin can grant that with 'quarry machine set NAME DIR --root'";
                 return Err(Error::new(Code::NotPermitted, text));
@@ -119,15 +108,9 @@ impl PermissionMode {
         matches!(self, Self::Subtree | Self::Machine { .. })
     }
 
-    /// Whether the kernel lets this caller pass, although the cluster treats it as `nobody`.
-    pub fn squashes(&self, requester: Requester) -> bool {
-        matches!(
-            self,
-            Self::Machine {
-                has_root: false,
-                ..
-            }
-        ) && requester.is_root()
+    /// Whether the cluster treats root and [some others](squash) as `nobody`, although the kernel lets them pass.
+    pub fn squashes_root(&self) -> bool {
+        matches!(self, Self::Machine { has_root: false })
     }
 
     /// Whether the kernel checks permissions, using the modes and owners that the mount reports.
@@ -143,14 +126,14 @@ impl PermissionMode {
     /// Whether a caller that passed the kernel's checks is a superuser to the cluster.
     pub fn is_trusted(&self, requester: Requester) -> bool {
         self.only_kernel_checks()
-            || self.kernel_checks() && requester.is_root() && !self.squashes(requester)
+            || self.kernel_checks() && requester.is_root() && !self.squashes_root()
     }
 
     /// Whether the cluster gives a caller the rights of a file's owner.
     pub fn acts_as_owner(&self, requester: Requester, attr: &Attr) -> bool {
         match self {
             PermissionMode::SingleUser(one) => one.user.superuser || one.user.uid == attr.uid,
-            _ if self.squashes(requester) => false,
+            _ if self.squashes_root() && requester.is_root() => false,
             _ => self.is_trusted(requester) || requester.uid == attr.uid.0,
         }
     }
@@ -166,11 +149,6 @@ impl PermissionMode {
     /// Whether the mount's own requests reach some files regardless of their modes. Opening those needs no token.
     pub fn overrides_modes(&self) -> bool {
         self.is_admin() && !matches!(self, Self::Subtree)
-    }
-
-    /// Whether a file is an exception to [`PermissionMode::overrides_modes`].
-    pub fn spares(&self, attr: &Attr) -> bool {
-        matches!(self, Self::Machine { spared, .. } if spared.contains(&attr.uid))
     }
 
     /// The client that makes changes on behalf of a caller.

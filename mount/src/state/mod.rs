@@ -57,6 +57,8 @@ pub struct MountState {
     pub client: Client,
     /// Answers for delegated directories, with `-o writeback`.
     pub writeback: Option<Arc<WritebackCache>>,
+    /// The ids that the cluster squashes on this machine.
+    pub squash_cache: Mutex<crate::permissions::squash::SquashCache>,
     /// For each shard, the invalidation stream during which a machine was last allowed to write.
     pub writable_streams: Mutex<HashMap<quarry_common::ids::ShardId, Option<u64>>>,
     /// Where permissions are checked, and as which user.

@@ -27,6 +27,8 @@ const DRIFT_PPM: i64 = 500;
 /// The size and the settings of a cluster.
 #[derive(Clone, Debug)]
 pub struct Shape {
+    /// Precedes the names of the hosts, which must differ between clusters.
+    pub prefix: String,
     pub metaservers: u32,
     /// Each has one disk.
     pub dataservers: u32,
@@ -44,6 +46,7 @@ pub struct Shape {
 impl Default for Shape {
     fn default() -> Shape {
         Shape {
+            prefix: String::new(),
             metaservers: 3,
             dataservers: 3,
             replicas_max: 3,
@@ -122,7 +125,7 @@ impl Cluster {
         tracing::info!("{shape:?}");
         let server = |kind, id| Server {
             id: ServerId(id),
-            host: new_host(&format!("{kind}-{id}")),
+            host: new_host(&format!("{}{kind}-{id}", shape.prefix)),
             is_metaserver: kind == "meta",
         };
         let metaservers = (1..=shape.metaservers).map(|id| server("meta", id));

@@ -84,6 +84,10 @@ impl Shape {
         }
         run("user add gateway --gateway --out gateway.toml")?;
         run("mkdir /tree /race /held /outside /canaries")?;
+        let add = "machine add watcher /tree --root --read-only";
+        let token = quarry_tests::run::ok(&mut admin::command(drill, "root", add))?.stdout;
+        let token = String::from_utf8(token)?;
+        run(&format!("machine join {} --out watcher.toml", token.trim()))?;
         for shard in 0..self.shards {
             run(&format!("mkdir --shard {shard} /canaries/{shard}"))?;
             let put = format!("put - /canaries/{shard}/file");

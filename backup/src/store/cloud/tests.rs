@@ -271,7 +271,7 @@ async fn archived_packs_stop_only_the_commands_that_read_file_data() {
 }
 
 #[tokio::test]
-async fn archived_packs_that_no_index_lists_are_kept_while_they_may_be_needed() {
+async fn archived_packs_that_no_index_lists_are_kept() {
     let mock = Mock::start().await;
     let repository = init(&mock).await;
     let (first, _) = trees();
@@ -286,7 +286,8 @@ async fn archived_packs_that_no_index_lists_are_kept_while_they_may_be_needed() 
     ));
     let (new, added) = back_up(&repository, &first).await.unwrap();
     assert!(added > 16 * 20_000);
-    assert!(prune(&repository, None, true).await.unwrap().removed > 16 * 20_000);
+    let removed = async || prune(&repository, None, true).await.unwrap().removed;
+    assert!(removed().await < 20_000, "they may be another program's");
     assert!(read_back(&repository, &new).await.unwrap() == first);
 }
 

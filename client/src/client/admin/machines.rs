@@ -8,6 +8,7 @@ use crate::transport::Peer;
 use crate::transport::quic::Quic;
 use quarry_common::error::{Code, Result};
 use quarry_common::identity::{Identity, JoinToken, Role};
+use quarry_common::ids::InodeId;
 use quarry_common::net::Endpoint;
 use quarry_common::wire::meta::account::{AccountOp, AccountReply};
 use quarry_common::wire::meta::admin::AdminReply;
@@ -24,6 +25,15 @@ impl Client {
     pub async fn machines(&self) -> Result<Vec<Machine>> {
         let reply = self.account(AccountOp::Machines).await?;
         expect_reply!(reply, AccountReply::Machines(machines) => machines, "machines")
+    }
+
+    /// Returns the directories that are granted to any machine or superuser. A leader before release 0.6.0 names none.
+    pub(crate) async fn granted_directories(&self) -> Result<Vec<InodeId>> {
+        let reply = match self.account(AccountOp::GrantedDirectories).await {
+            Err(error) if error.code == Code::NotSupported => return Ok(Vec::new()),
+            reply => reply?,
+        };
+        expect_reply!(reply, AccountReply::GrantedDirectories(dirs) => dirs, "directories")
     }
 
     /// Returns the machine whose identity this client has, or `None` for a user.

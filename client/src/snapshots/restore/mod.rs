@@ -20,7 +20,7 @@ use quarry_common::wire::meta::{
     Attr, DirEntry, Expectation, FileKind, Op, Read, RenameMode, SetAttr, View,
 };
 use reopened::{Reopened, remove_own_tree};
-use staying::{Narrowed, buckets, private};
+use staying::{Narrowed, attached, private};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
@@ -167,7 +167,7 @@ impl Client {
     /// Restores `path` from this client's snapshot view to `to` in the live file system.
     ///
     /// An existing file or tree at `to` is replaced atomically. Directories that have snapshots, schedules, a quota, a
-    /// policy or S3 settings keep these: they stay in place with their ancestors, and get their old contents and
+    /// policy, S3 settings, a cursor or a grant keep these: they stay in place with their ancestors, and get their old contents and
     /// attributes. That is also atomic, unless more than 5,000 of their direct entries are added, removed or changed;
     /// every subdirectory counts as changed. The limit is lower with long names, many snapshots or deeply nested
     /// directories.
@@ -210,16 +210,15 @@ impl Client {
                 && let Some(there) = &there
                 && there.kind == FileKind::Directory
             {
-                let mut settled = Box::pin(present.irreplaceable(there.inode)).await?;
+                let mut settled = Box::pin(attached(&present, there)).await?;
                 let private = if reopens {
                     HashMap::new()
                 } else {
                     Box::pin(private(self, &attr, there)).await?
                 };
-                let mut more = present
+                let more = present
                     .with_ancestors(there.inode, private.keys().copied().collect())
                     .await?;
-                more.extend(Box::pin(buckets(&present, there)).await?);
                 for dir in more {
                     settled.entry(dir).or_default();
                 }

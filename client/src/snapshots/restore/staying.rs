@@ -10,11 +10,57 @@ use crate::tree::xattrs::{is_acl, is_s3_setting};
 use crate::tree::{Transfer, path_of};
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::attachments::{Attachment, Event, Outcome};
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::collections::{HashMap, HashSet};
 
+/// Where a client finds the directories with some kind of attachment.
+#[derive(PartialEq, Eq, Hash)]
+enum Register {
+    Settings,
+    Xattrs,
+    Accounts,
+}
+
+fn register_of(kind: Attachment) -> Option<Register> {
+    match kind {
+        Attachment::Quota | Attachment::Policy | Attachment::Schedule => Some(Register::Settings),
+        // These have snapshots.
+        Attachment::Mirror | Attachment::Cursor => Some(Register::Settings),
+        Attachment::BucketSettings => Some(Register::Xattrs),
+        Attachment::MachineGrant | Attachment::Superuser => Some(Register::Accounts),
+        Attachment::Mount => None,
+    }
+}
+
+/// Returns the directories of a live tree whose attachments stay through a rollback, and their ancestors up to `top`. The
+/// value says whether there are snapshots in or below the directory.
+pub(super) async fn attached(client: &Client, top: &Attr) -> Result<HashMap<InodeId, bool>> {
+    let stays = |kind: &Attachment| kind.outcome(Event::Rollback) == Outcome::Stays;
+    let kinds = Attachment::ALL.into_iter().filter(stays);
+    let registers: HashSet<Register> = kinds.filter_map(register_of).collect();
+    let mut found = HashMap::new();
+    for register in registers {
+        let dirs = match register {
+            Register::Settings => {
+                found.extend(client.irreplaceable(top.inode).await?);
+                continue;
+            }
+            Register::Xattrs => buckets(client, top).await?,
+            Register::Accounts => {
+                let granted = client.granted_directories().await?;
+                client.with_ancestors(top.inode, granted).await?
+            }
+        };
+        for dir in dirs {
+            found.entry(dir).or_default();
+        }
+    }
+    Ok(found)
+}
+
 /// Returns the directories of a live tree that have settings of S3, and their ancestors up to `top`.
-pub(super) async fn buckets(client: &Client, top: &Attr) -> Result<HashSet<InodeId>> {
+async fn buckets(client: &Client, top: &Attr) -> Result<HashSet<InodeId>> {
     let (mut found, mut parents, mut level) = (HashSet::new(), HashMap::new(), vec![top.clone()]);
     while !level.is_empty() {
         let examined = each(std::mem::take(&mut level), |dir| {

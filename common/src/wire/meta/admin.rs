@@ -132,6 +132,9 @@ pub enum AdminOp {
     /// A request about partial failures. → `Faults`
     #[doc(hidden)]
     Faults(super::faults::FaultsOp),
+    /// Records to which directory a cursor's path leads. `Stale` if it led to another one. → `Done`
+    #[doc(hidden)]
+    BindCursor(super::cursor::CursorPath),
 }
 
 impl AdminOp {
@@ -143,7 +146,9 @@ impl AdminOp {
             AdminOp::Scrub(
                 super::scrub::ScrubOp::BadChunks(_) | super::scrub::ScrubOp::Unreadable,
             ) => Revision::V4,
-            AdminOp::Scrub(super::scrub::ScrubOp::UnreadableChunks) => Revision::V6,
+            AdminOp::Scrub(super::scrub::ScrubOp::UnreadableChunks)
+            | AdminOp::Account(AccountOp::GrantedDirectories)
+            | AdminOp::BindCursor(_) => Revision::V6,
             AdminOp::Convert(super::convert::ConvertOp::Skipped) => Revision::V3,
             AdminOp::Workers(
                 WorkersOp::SyncTimes(_)

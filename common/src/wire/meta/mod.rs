@@ -20,9 +20,9 @@ pub use history::snapshot;
 pub use history::{backups, cursor, mirror};
 #[doc(hidden)]
 pub use namespace::direct;
-pub use namespace::{attr, files, key_listing, object, quota, transaction};
 #[doc(hidden)]
-pub use namespace::{owners, settings};
+pub use namespace::{attachments, owners, settings};
+pub use namespace::{attr, files, key_listing, object, quota, transaction};
 pub use security::{account, certificate, dashboard, join, keys, read_encryption};
 #[doc(hidden)]
 pub use security::{machines, roles};

@@ -12,7 +12,7 @@ use quarry_common::net::Connection;
 use quarry_common::sync::{read_lock, write_lock};
 use quarry_common::token::{CertificateHash, OpenFileToken};
 use quarry_common::version::Feature;
-use quarry_common::wire::meta::machines::{Grant, Machine, NOBODY};
+use quarry_common::wire::meta::machines::{Grant, Machine, NOBODY, Squashed};
 use quarry_common::wire::meta::roles::{Claim, Roles, SUBTREES_MAX};
 use quarry_common::wire::meta::workers::ShareOwner;
 use quarry_common::wire::meta::{Caller, MetaBody, User};
@@ -65,6 +65,12 @@ impl Account {
     fn rights(&self) -> (&User, &[InodeId], Option<&Grant>) {
         let grant = self.machine.as_ref().map(|machine| &machine.grant);
         (&self.user, self.roles.subtrees(self.user.uid), grant)
+    }
+
+    /// The ids that this machine uses as `nobody`. Its mounts cache them.
+    fn squashed(&self) -> Option<&Squashed> {
+        let protected = self.machine.as_ref().and(self.protected.as_ref());
+        protected.map(|protected| &protected.squashed)
     }
 
     fn check_may_act_as(&self, other: &Caller) -> Result<()> {
@@ -231,12 +237,16 @@ impl ShardService {
             .of_user(owner.charged(act_as.map(|caller| caller.uid)))
     }
 
-    /// Completes when a peer's groups or admin rights differ from those it has at the first poll, or with the error
+    /// Completes when a peer's groups, admin rights or squashed ids differ from those it has at the first poll, or with the error
     /// that its requests would get.
     pub(super) async fn rights_changed(&self, peer: &Peer) -> Result<()> {
         let mut changed = self.admitted.subscribe();
         let first = self.account_of(peer)?;
-        while changed.changed().await.is_ok() && self.account_of(peer)?.rights() == first.rights() {
+        while changed.changed().await.is_ok() {
+            let now = self.account_of(peer)?;
+            if now.rights() != first.rights() || now.squashed() != first.squashed() {
+                break;
+            }
         }
         Ok(())
     }
@@ -252,7 +262,7 @@ impl ShardService {
         let opened = self.opened(peer, opened);
         let (user, subtrees, grant) = account.rights();
         if let (Some(grant), Some(protected)) = (grant, &account.protected) {
-            return Ok(machines::caller(grant, protected, act_as, opened));
+            return Ok(machines::caller(grant, &protected.squashed, act_as, opened));
         }
         // A subtree superuser never gets the other user's rights, which would reach outside its subtrees.
         let creates_as = act_as
@@ -327,8 +337,9 @@ impl ShardService {
             return Ok(());
         }
         match self.account_of(peer) {
-            Ok(account) => (account.machine.as_ref())
-                .map_or(Ok(()), |machine| machines::check_request(machine, body)),
+            Ok(account) => (account.machine.as_ref()).map_or(Ok(()), |machine| {
+                machines::check_request(&*self.kv, machine, body)
+            }),
             // The dashboard polls the status without an account.
             Err(error) if error.code == Code::AccessDenied => Ok(()),
             Err(error) => Err(error),

@@ -3,8 +3,7 @@
 use quarry_common::ids::{Gid, Uid};
 use quarry_common::wire::meta::Caller;
 use quarry_common::wire::meta::account::Accounts;
-use quarry_common::wire::meta::machines::NOBODY;
-use quarry_common::wire::meta::roles::Claim;
+use quarry_common::wire::meta::machines::Squashed;
 use std::collections::BTreeSet;
 
 /// The ids that no gateway may use. All others are allowed, because a gateway also serves users that only its own
@@ -16,6 +15,8 @@ pub struct Protected {
     /// Root's group, and the groups whose members are all admins.
     admin_gids: BTreeSet<Gid>,
     removed_uids: BTreeSet<Uid>,
+    /// The ids that a machine may use only as `nobody`.
+    pub squashed: Squashed,
 }
 
 impl Protected {
@@ -33,26 +34,7 @@ impl Protected {
             admin_uids: users(true).map(|user| user.uid).chain([Uid(0)]).collect(),
             admin_gids: admin_gids.chain([Gid(0)]).collect(),
             removed_uids: accounts.removed_users.iter().map(|user| user.uid).collect(),
-        }
-    }
-
-    /// Turns root, an admin and a removed user into `nobody`, and takes the admins' groups from others.
-    pub fn squash(&self, caller: &mut Caller) {
-        if self.admin_uids.contains(&caller.uid) || self.removed_uids.contains(&caller.uid) {
-            (caller.uid, caller.gids) = (NOBODY.0, vec![NOBODY.1]);
-        }
-        for gid in &mut caller.gids {
-            if self.admin_gids.contains(gid) {
-                *gid = NOBODY.1;
-            }
-        }
-    }
-
-    /// Excludes root and the admins from [`Claim::AnyUser`].
-    pub fn spare(&self, caller: &mut Caller) {
-        let users = self.admin_uids.iter().copied().map(Claim::SparesUser);
-        for claim in users.chain(self.admin_gids.iter().copied().map(Claim::SparesGroup)) {
-            caller.add_claim(claim);
+            squashed: Squashed::of(accounts),
         }
     }
 

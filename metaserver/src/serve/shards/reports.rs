@@ -45,12 +45,12 @@ impl ShardService {
         })
     }
 
-    /// This shard's schedules in directories that `caller` may enter, or owns if their paths cross a border.
+    /// This shard's schedules in directories that `caller` may enter. Only an admin gets a path that crosses a border.
     pub(in crate::serve) fn visible_schedules(&self, caller: &Caller) -> Result<DashboardReply> {
         let view = self.kv.view();
         let (mut listed, mut len, mut more) = (Vec::new(), 0, false);
         for (dir, number, record) in schedules(&*view, None)? {
-            let path = match self.path_of(dir) {
+            let mut path = match self.path_of(dir) {
                 Err(error) if error.code == Code::NotFound => continue,
                 path => path?,
             };
@@ -60,10 +60,11 @@ impl ShardService {
                 PathEnd::Existing { follow: false },
             );
             let is_visible = match read::resolve(&*view, caller, &inside, end) {
-                // Shadows have no permissions.
-                Err(error) if error.code == Code::CrossDevice => read::attrs(&*view, &[dir])?
-                    .iter()
-                    .any(|dir| dir.uid == caller.uid),
+                // Shadows have no permissions, so the client asks each shard for its part of the path.
+                Err(error) if error.code == Code::CrossDevice && !caller.superuser => {
+                    path.clear();
+                    read::may_search(&*view, caller, dir)?
+                }
                 resolved => resolved.is_ok(),
             };
             if !caller.superuser && !is_visible {
@@ -78,7 +79,7 @@ impl ShardService {
             listed.push(ListedSchedule {
                 path,
                 backed_up: has_backup.then(|| record.backed_up.time()),
-                schedule: record.told(dir, number),
+                schedule: record.told_to(caller, dir, number),
             });
         }
         let schedules = listed;

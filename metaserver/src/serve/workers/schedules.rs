@@ -233,6 +233,19 @@ pub(super) fn taken_at(at: Version, name: &[u8]) -> Nanos {
     named.unwrap_or(at.time())
 }
 
+/// The start of the warning about a failed schedule, in every release.
+const FAILED_PREFIX: &str = "the schedule of ";
+
+/// Replaces the warnings about schedules with one that names no path, for a user who is not an admin.
+pub(in crate::serve) fn hide_schedule_paths(warnings: &mut Vec<String>) {
+    let count = warnings.len();
+    warnings.retain(|text| !text.contains(FAILED_PREFIX));
+    if warnings.len() < count {
+        let text = "a schedule has failed: 'quarry schedule list DIR' shows those of a directory";
+        warnings.push(text.to_owned());
+    }
+}
+
 impl ShardService {
     /// Validates the plan of a new or changed schedule before it is proposed.
     pub(in crate::serve) fn check_plan(&self, op: &Op) -> Result<()> {
@@ -324,7 +337,7 @@ impl ShardService {
                 continue;
             };
             match self.path_of(dir) {
-                Ok(path) => failed.push(format!("the schedule of {}: {why}", quoted(&path))),
+                Ok(path) => failed.push(format!("{FAILED_PREFIX}{}: {why}", quoted(&path))),
                 Err(error) if error.code == Code::NotFound => {}
                 Err(error) => return Err(error),
             }

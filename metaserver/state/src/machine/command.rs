@@ -14,12 +14,13 @@ use crate::sessions::session;
 use crate::shards::commit;
 use quarry_common::Error;
 use quarry_common::ids::{
-    ChunkId, DiskId, Epoch, InodeId, PgId, PoolId, RequestNumber, ServerId, SessionId, Version,
+    ChunkId, DiskId, Epoch, InodeId, PgId, PoolId, RequestNumber, ServerId, SessionId, Uid, Version,
 };
 use quarry_common::map::DiskState;
 use quarry_common::time::Nanos;
 use quarry_common::token::{Key, Receipt};
 use quarry_common::version::FeatureLevel;
+use quarry_common::wire::meta::cursor::CursorPath;
 use quarry_common::wire::meta::gateway::{TokenChange, TokenId};
 use quarry_common::wire::meta::{Caller, Complete, Op, OpReply, Registration, User};
 use serde::{Deserialize, Serialize};
@@ -272,6 +273,9 @@ pub enum Action {
     /// Moves the locks and unnamed inodes of a session to another, and ends it. → `Nothing`
     #[doc(hidden)]
     InheritSession { from: SessionId, to: SessionId },
+    /// Records the path of a user's cursor. → `Nothing`
+    #[doc(hidden)]
+    BindCursor(Uid, CursorPath),
 }
 
 impl Action {
@@ -300,6 +304,7 @@ impl Action {
             Action::PurgeDeleted(_) | Action::RegisterAll(_) => FeatureLevel::V4,
             Action::Pools(_) => FeatureLevel::V3,
             Action::SetHosts(..) | Action::InheritSession { .. } => FeatureLevel::V5,
+            Action::BindCursor(..) => FeatureLevel::V6,
             Action::CorrectCounts(_) => FeatureLevel::V2,
             Action::Protection(_) => FeatureLevel::V3,
             Action::Scrub(_) => FeatureLevel::V2,

@@ -1,21 +1,23 @@
 //! The rules for the snapshots of watchers' cursors, which need only the right to list the directory.
 //!
 //! A cursor that is deleted without its owner's consent leaves a mark in `system`. Otherwise its watcher would start again
-//! at the present, and miss changes in silence.
+//! at the present, and miss changes in silence. From level 6 on, shard 0 also records to which directory each cursor's path leads.
 
 use super::acls;
 use crate::engine::history;
-use crate::engine::txn::{Actor, Txn};
+use crate::engine::txn::{Actor, Txn, load};
 use crate::format::access_mask::AccessMask;
 use crate::format::data_records::Present;
 use crate::format::history_records::SnapshotRecord;
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{InodeRecord, NumberRecord};
-use quarry_common::Code;
-use quarry_common::ids::{InodeId, Version};
-use quarry_common::version::FeatureLevel;
-use quarry_common::wire::meta::cursor::{CursorName, LIFETIME_MAX, SNAPSHOTS_MAX};
-use quarry_metaserver_store::Family;
+use quarry_common::ids::{InodeId, Uid, Version};
+use quarry_common::version::{Feature, FeatureLevel};
+use quarry_common::wire::meta::cursor::{
+    CursorName, CursorPath, LIFETIME_MAX, MACHINE_SEPARATOR, SNAPSHOTS_MAX, is_bound,
+};
+use quarry_common::{Code, Error, Result};
+use quarry_metaserver_store::{Family, KvRead};
 
 /// The cursor to which a snapshot belongs.
 pub(crate) fn of(txn: &Txn<'_>, snapshot: &[u8]) -> Option<CursorName> {
@@ -68,16 +70,45 @@ pub(crate) fn admit(
     if cursor.lifetime == 0 {
         txn.delete(Family::System, place);
     } else if is_lost {
-        let name = &cursor.name;
-        let text = format!(
-            "cursor '{name}' has expired or was deleted, or its directory was replaced, so changes were \
-             missed: start again after 'quarry watch --forget --cursor {name} DIR'"
-        );
-        return refuse(Code::Stale, text);
+        return Err(OpError::Refused(lost(&cursor.name)));
     } else if !cursor.is_temporary() {
         txn.put(Family::System, place, &NumberRecord(dir.0));
     }
     Ok(())
+}
+
+fn lost(name: &str) -> Error {
+    let name = name.split(MACHINE_SEPARATOR).next().unwrap_or_default();
+    let text = format!(
+        "cursor '{name}' has expired or was deleted, or its directory was replaced, so changes were \
+         missed: start again after 'quarry watch --forget --cursor {name} DIR'"
+    );
+    Error::new(Code::Stale, text)
+}
+
+fn path_key(uid: Uid, place: &CursorPath) -> Vec<u8> {
+    let prefix = format!("cursor_path/{uid}/{}/", place.name);
+    [prefix.as_bytes(), &place.path].concat()
+}
+
+/// Returns whether [`bind`] would change the record of a cursor's path.
+///
+/// # Errors
+/// `Stale` if the path led to another directory.
+pub fn check_path(state: &dyn KvRead, uid: Uid, place: &CursorPath) -> Result<bool> {
+    let known = load::<NumberRecord>(state, Family::System, &path_key(uid, place))?;
+    match (known.map(|NumberRecord(dir)| InodeId(dir)), place.dir) {
+        (Some(known), Some(dir)) if known != dir => Err(lost(&place.name)),
+        (known, dir) => Ok(known != dir),
+    }
+}
+
+/// Applies `BindCursor`.
+pub(crate) fn bind(txn: &mut Txn<'_>, uid: Uid, place: &CursorPath) {
+    match place.dir {
+        Some(dir) => txn.put(Family::System, path_key(uid, place), &NumberRecord(dir.0)),
+        None => txn.delete(Family::System, path_key(uid, place)),
+    }
 }
 
 fn mark_lost(txn: &mut Txn<'_>, cursor: &CursorName, dir: &[u8]) {
@@ -93,7 +124,9 @@ pub(crate) fn delete(
     (dir, at): (InodeId, Version),
     cursor: &CursorName,
 ) -> OpResult<()> {
-    if cursor.uid != actor.caller.uid {
+    // An admin has the uid of a machine's root.
+    let is_of_machine = txn.level() >= FeatureLevel::V6 && cursor.name.contains(MACHINE_SEPARATOR);
+    if cursor.uid != actor.caller.uid || is_of_machine && !actor.caller.is_confined() {
         mark_lost(txn, cursor, &by_id(dir));
     }
     history::erase(txn, dir, at)
@@ -113,7 +146,12 @@ pub(crate) fn remove_with(
             others.push((at, snapshot));
             continue;
         };
-        mark_lost(txn, &cursor, dir_name);
+        // A mark by name also stops the cursors of other directories with that name.
+        if txn.level() >= Feature::CursorPaths.level() && is_bound(&snapshot.name) {
+            mark_lost(txn, &cursor, &by_id(dir));
+        } else {
+            mark_lost(txn, &cursor, dir_name);
+        }
         history::erase(txn, dir, at)?;
     }
     Ok(others)

@@ -4,7 +4,8 @@ pub mod access;
 pub mod acls;
 pub mod atimes;
 pub(crate) mod confinement;
-pub(crate) mod cursors;
+#[doc(hidden)]
+pub mod cursors;
 pub(crate) mod depth;
 #[doc(hidden)]
 pub mod fences;

@@ -1,7 +1,8 @@
 //! Decides where a subtree superuser passes permission checks. A file belongs to the directory of its primary name,
 //! and without a name to the directory in which it was last.
 //!
-//! The role never makes its holder an admin: devices, backups and purges still check `Caller::superuser` itself.
+//! The role never makes its holder an admin. Backups still check `Caller::superuser` itself, and devices and purges
+//! [`has_all_rights`].
 
 use super::access;
 use super::confinement::{self, Reach};
@@ -11,7 +12,7 @@ use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::InodeRecord;
 use quarry_common::Result;
 use quarry_common::ids::InodeId;
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::{Feature, FeatureLevel};
 use quarry_common::wire::meta::roles::Claim;
 use quarry_common::wire::meta::{Caller, FileKind};
 use quarry_metaserver_store::{Family, KvRead};
@@ -40,6 +41,13 @@ pub(crate) fn contains(state: &dyn KvRead, caller: &Caller, mut inode: InodeId) 
         }
     }
     Ok(false)
+}
+
+/// Whether the caller is an admin, or from level 6 on the root of a machine that is a superuser at this inode.
+pub(crate) fn has_all_rights(txn: &Txn<'_>, caller: &Caller, inode: InodeId) -> OpResult<bool> {
+    let is_machine = caller.is_confined() && txn.level() >= Feature::MachineSuperuser.level();
+    Ok(caller.superuser
+        || is_machine && contains(txn.state(), caller, inode).map_err(OpError::Broken)?)
 }
 
 /// Records the directory of a regular file that has no name, or with `None` that it has a name.
@@ -92,6 +100,22 @@ pub(crate) fn in_snapshot(state: &dyn KvRead, caller: &Caller, dir: InodeId) -> 
     }
     if caller.is_confined() && confinement::reach(state, &caller, dir)? == Reach::Inside {
         caller.add_claim(Claim::Within(dir));
+    }
+    Ok(caller)
+}
+
+/// Like [`in_snapshot`], for a read that reaches only inodes of the snapshot. The caller's rights at `dir` then apply to all of
+/// them without a walk up, which a shadow that has moved since would lead astray.
+pub(crate) fn throughout_snapshot(
+    state: &dyn KvRead,
+    caller: &Caller,
+    dir: InodeId,
+) -> Result<Caller> {
+    let mut caller = in_snapshot(state, caller, dir)?;
+    for claim in [Claim::Within, Claim::SuperuserOf] {
+        if caller.has_claim(claim(dir)) {
+            caller.add_claim(claim(InodeId::ROOT));
+        }
     }
     Ok(caller)
 }

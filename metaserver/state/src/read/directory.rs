@@ -45,10 +45,12 @@ impl Reader<'_> {
         mut visit: impl FnMut(InodeId, Option<InodeRecord>) -> Result<()>,
     ) -> Result<Page> {
         let record = self.directory(dir)?;
-        if !self.caller.has_open(dir, OpenFileToken::READ) {
+        let is_above = self.may_list_above(dir)?;
+        if !is_above && !self.caller.has_open(dir, OpenFileToken::READ) {
             self.check(dir, &record, AccessMask::READ)?;
         }
-        let with_attrs = with_attrs && self.permits(dir, &record, AccessMask::SEARCH)?;
+        let with_attrs =
+            with_attrs && (is_above || self.permits(dir, &record, AccessMask::SEARCH)?);
         let limit = (limit as usize).clamp(1, PAGE_ENTRIES_MAX);
         let mut from = keys::dentry(dir, after.unwrap_or_default());
         if after.is_some() {
@@ -69,7 +71,10 @@ impl Reader<'_> {
                     page.more = true;
                     return Ok(ControlFlow::Break(()));
                 }
-                page.entries.push(entry(key, value)?);
+                let entry = entry(key, value)?;
+                if !is_above || self.leads_inside(entry.inode) {
+                    page.entries.push(entry);
+                }
                 Ok(ControlFlow::Continue(()))
             },
         )?;

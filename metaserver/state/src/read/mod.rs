@@ -79,12 +79,23 @@ fn in_view(
         });
     };
     history::find(state, dir, at)?;
-    let caller = subtrees::in_snapshot(state, caller, dir)?;
+    let caller = subtrees::throughout_snapshot(state, caller, dir)?;
     answer(&Reader {
         state: &AtSnapshot::new(state, at),
         caller: &caller,
         snapshot: Some(Snapshot { state, dir, at }),
     })
+}
+
+/// Whether a caller may search a directory of this shard, whatever its ancestors allow.
+#[doc(hidden)]
+pub fn may_search(state: &dyn KvRead, caller: &Caller, dir: InodeId) -> Result<bool> {
+    let reader = Reader {
+        state,
+        caller,
+        snapshot: None,
+    };
+    reader.permits(dir, &reader.found(dir)?, AccessMask::SEARCH)
 }
 
 /// The expected end of a path in [`resolve`].
@@ -324,6 +335,17 @@ impl Reader<'_> {
         Ok(self.caller.has_claim(Claim::Through(dir)) && self.reach(dir)? == Reach::Above)
     }
 
+    /// Whether the caller is a machine with several directories, and `dir` is above them. It then sees the names that lead there.
+    fn may_list_above(&self, dir: InodeId) -> Result<bool> {
+        let mut dirs = (self.caller.claims()).filter(|claim| matches!(claim, Claim::Within(_)));
+        Ok(dirs.nth(1).is_some() && self.is_above(dir)?)
+    }
+
+    fn leads_inside(&self, inode: InodeId) -> bool {
+        let claims = [Claim::Within(inode), Claim::Through(inode)];
+        claims.into_iter().any(|claim| self.caller.has_claim(claim))
+    }
+
     /// Like [`Reader::check`], without the right of a machine to pass through the ancestors of its directories.
     fn check_inside(&self, inode: InodeId, record: &InodeRecord, want: AccessMask) -> Result<()> {
         if self.reach(inode)? != Reach::Inside {
@@ -354,10 +376,7 @@ impl Reader<'_> {
         }
         let found: Option<DentryRecord> =
             load(self.state, Family::Dentries, &keys::dentry(parent, name))?;
-        let leads_inside = |found: &DentryRecord| {
-            let claims = [Claim::Within(found.inode), Claim::Through(found.inode)];
-            claims.into_iter().any(|claim| self.caller.has_claim(claim))
-        };
+        let leads_inside = |found: &DentryRecord| self.leads_inside(found.inode);
         if self.is_above(parent)? && !found.as_ref().is_some_and(leads_inside) {
             return Err(
                 confinement::outside(Code::AccessDenied).context(format!("'{}'", quoted(name)))

@@ -23,6 +23,14 @@ impl Reader<'_> {
         if want & OpenFileToken::WRITE != 0 && fences::is_mirrored(self.state, inode)? {
             return Err(fences::read_only());
         }
+        if want & OpenFileToken::WRITE == 0 && self.may_list_above(inode)? {
+            // A token would put the directory within the caller's reach.
+            let attr = self.attr(inode, &record)?;
+            return Ok(ReadReply::Opened {
+                attr,
+                opening: None,
+            });
+        }
         if !self.caller.has_open(inode, want) {
             self.check(inode, &record, AccessMask(want.into()))?;
         }

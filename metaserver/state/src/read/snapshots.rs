@@ -54,14 +54,7 @@ impl Reader<'_> {
             }
         }
         let all = schedules::schedules(self.state, dir)?.into_iter();
-        let listed = all.map(|(dir, number, mut record)| {
-            // A backup reads as an admin, so its messages can name any file below the directory.
-            if record.plan.backup.is_some() && !self.caller.superuser {
-                let text = "the last run had a problem: an admin can see the details";
-                record.failed = record.failed.map(|_| text.to_owned());
-            }
-            record.told(dir, number)
-        });
+        let listed = all.map(|(dir, number, record)| record.told_to(self.caller, dir, number));
         Ok(ReadReply::Schedules(listed.collect()))
     }
 
@@ -84,7 +77,7 @@ impl Reader<'_> {
         let mut reply = history::touched(self.state, dir, (older, newer), after)?;
         if let ReadReply::Touched { touched, .. } = &mut reply {
             let viewer = Reader {
-                caller: &subtrees::in_snapshot(self.state, self.caller, dir)?,
+                caller: &subtrees::throughout_snapshot(self.state, self.caller, dir)?,
                 state: self.state,
                 snapshot: None,
             };

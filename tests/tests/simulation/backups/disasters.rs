@@ -115,7 +115,9 @@ impl Year {
         }
         // New hosts start with the true time, for which their certificates must be valid.
         Host::TEST.set_clock_offset(0);
-        self.world = Box::pin(World::start(self.world.cluster.shape.clone())).await;
+        let mut shape = self.world.cluster.shape.clone();
+        shape.prefix = format!("new-{}-", self.rebuilds);
+        self.world = Box::pin(World::start(shape)).await;
         self.client = self.world.cluster.admin().clone();
         *lock(&self.file) = self.world.cluster.client_file("admin");
         self.rebuilds += 1;

@@ -109,7 +109,6 @@ fn a_run_costs_few_requests_with_thousands_of_backups() {
     let shape = Shape {
         metaservers: 1,
         dataservers: 1,
-        heartbeat_interval_ms: 1_000,
         ..Shape::default()
     };
     scripted(shape, async |world| {

@@ -99,7 +99,7 @@ async fn settle(world: &World, kept: usize) {
 async fn old_trash_outlasts_an_outage(world: &World, server: Server) -> Result<()> {
     server.host.crash(Crash::Kill);
     let (old, metaserver) = (
-        server.dir().join("trash/old"),
+        server.dir().join("trash/old.0000000000000001.1"),
         world.cluster.metaservers()[0],
     );
     std::fs::write(&old, "garbage")?;

@@ -8,9 +8,11 @@ use crate::output::format::{local, rfc3339};
 use crate::output::table::Table;
 use crate::parse::path::{RemotePath, escaped, join, json_object};
 use anyhow::Result;
+use quarry_client::Cursor;
 use quarry_client::{
     Batch, ChangeFeed, Client, ClientFile, Options, SNAPSHOT_FOLDER, WatchOptions,
 };
+use quarry_common::wire::meta::cursor::MACHINE_SEPARATOR;
 use quarry_common::{Code, Kind, note};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::FileType;
@@ -57,7 +59,7 @@ pub struct Watch {
     /// Delete the cursor
     #[arg(long, requires = "cursor", conflicts_with_all = ["existing", "once", "expire"])]
     forget: bool,
-    /// With --forget, whose cursor it is [default: your own]
+    /// With --forget, the user or the machine whose cursor it is [default: your own]
     #[arg(long, value_name = "NAME", value_parser = name, requires = "forget")]
     user: Option<String>,
 }
@@ -144,14 +146,20 @@ impl Watch {
         name: &str,
     ) -> Result<()> {
         let owners = Owners::of(client).await?;
-        let owner = match &self.user {
-            Some(user) => Some(
-                user.parse()
-                    .or_else(|_| owners.user(user).map(|ids| ids.0))?,
-            ),
-            None => None,
-        };
-        let existed = client.forget_cursor(dir.bytes(), name, owner).await?;
+        let mut stored = name.to_owned();
+        let mut owner = None;
+        if let Some(user) = &self.user {
+            let mut all = client.cursors(dir.trimmed()).await?.into_iter();
+            let is_meant = |one: &Cursor| one.name == name && one.machine.as_ref() == Some(user);
+            owner = Some(match all.find(is_meant) {
+                Some(cursor) => {
+                    stored = format!("{name}{MACHINE_SEPARATOR}{user}");
+                    cursor.uid
+                }
+                None => (user.parse()).or_else(|_| owners.user(user).map(|ids| ids.0))?,
+            });
+        }
+        let existed = client.forget_cursor(dir.bytes(), &stored, owner).await?;
         let text = if existed {
             format!("deleted cursor {name}")
         } else {
@@ -221,6 +229,7 @@ async fn list(context: &Context, client: &Client, dir: &RemotePath) -> Result<()
             "name": cursor.name,
             "uid": cursor.uid,
             "user": user,
+            "machine": cursor.machine,
             "position": rfc3339(cursor.position),
             "expires_at": rfc3339(cursor.expires_at),
         });
@@ -228,7 +237,7 @@ async fn list(context: &Context, client: &Client, dir: &RemotePath) -> Result<()
         let [position, expires] = [cursor.position, cursor.expires_at].map(local);
         table.row(vec![
             escaped(&cursor.dir),
-            user,
+            cursor.machine.unwrap_or(user),
             cursor.name,
             position,
             expires,

@@ -11,6 +11,7 @@ use crate::files::glob::{self, expand};
 use crate::files::target::Target;
 use crate::output::format::counted;
 use crate::parse::path::RemotePath;
+use crate::parse::path::escaped;
 use crate::parse::pattern::{Pattern, has_wildcards};
 use crate::parse::value::past_time;
 use anyhow::Result;
@@ -216,7 +217,14 @@ async fn purge(
             let paths = expand_deleted(client, paths, true).await?;
             for_each(context, &paths, async |path| {
                 let add = |event| report.add(event);
-                Ok(client.purge_deleted(path.trimmed(), options, add).await?)
+                client.purge_deleted(path.trimmed(), options, add).await?;
+                for dir in client.watched_around(path.trimmed()).await? {
+                    let dir = escaped(&dir);
+                    note!(
+                        "{dir} has a cursor, which keeps purged files until its next batch: see 'quarry watch --list {dir}'"
+                    );
+                }
+                Ok(())
             })
             .await
         })

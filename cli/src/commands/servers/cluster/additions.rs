@@ -63,29 +63,34 @@ impl Additions {
     }
 }
 
+/// The settings of a server that the options decide.
+pub fn settings(role: Role, address: &Address, disks: &[PathBuf]) -> Table {
+    let mut settings = Table::new();
+    settings.insert("listen".into(), address.listen().to_string().into());
+    settings.insert("advertise".into(), address.text().into());
+    if role == Role::Metaserver {
+        settings.insert("dir".into(), "state".into());
+    } else {
+        let table = |disk: &PathBuf| {
+            Table::from_iter([("path".to_owned(), Value::from(&*disk.to_string_lossy()))])
+        };
+        let tables = Vec::from_iter(disks.iter().map(table));
+        settings.insert("disks".into(), tables.into());
+    }
+    settings
+}
+
 /// Gets an identity for a new server from the cluster, and writes its files to a directory in `dir`.
 pub fn enrol(
     dir: &Path,
     file: &ClientFile,
     role: Role,
     address: &Address,
-    disks: &[PathBuf],
+    settings: Table,
 ) -> Result<()> {
-    let mut settings = Table::new();
-    settings.insert("listen".into(), address.listen().to_string().into());
-    settings.insert("advertise".into(), address.text().into());
-    let server = if role == Role::Metaserver {
-        settings.insert("dir".into(), "state".into());
-        NewServer::Metaserver(address.text())
-    } else {
-        let table = |disk: &PathBuf| {
-            Table::from_iter([("path".to_owned(), Value::from(&*disk.to_string_lossy()))])
-        };
-        settings.insert(
-            "disks".into(),
-            Vec::from_iter(disks.iter().map(table)).into(),
-        );
-        NewServer::Dataserver
+    let server = match role {
+        Role::Metaserver => NewServer::Metaserver(address.text()),
+        _ => NewServer::Dataserver,
     };
     let mut token = None;
     run_client(interruptible(async {

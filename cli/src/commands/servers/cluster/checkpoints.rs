@@ -35,6 +35,11 @@ pub struct Plan {
 }
 
 impl Checkpoints {
+    /// Whether a flag asks for other checkpoints than the present ones.
+    pub fn is_given(&self) -> bool {
+        self.checkpoints.is_some() || self.password.is_given()
+    }
+
     /// Validates the flags. Returns `None` if no checkpoints are wanted.
     pub fn plan(&self) -> Result<Option<Plan>> {
         if self.no_checkpoints {

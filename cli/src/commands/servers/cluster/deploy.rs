@@ -2,6 +2,8 @@
 
 use super::additions::{self, Additions};
 use super::checkpoints::{Checkpoints, Plan};
+use super::install::STATE;
+use super::roster::Roster;
 use super::server_files::{DEPLOYED, ServerFiles, Texts};
 use crate::context::runtime::run_client;
 use crate::context::{Context, interruptible};
@@ -11,7 +13,6 @@ use quarry_client::{Client, ClientFile};
 use quarry_command::parse::address::Address;
 use quarry_common::identity::Role;
 use quarry_common::note;
-use quarry_common::wire::meta::admin::Liveness;
 use quarry_deploy::server::config_dir::write;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -21,11 +22,18 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
+use toml::Table;
 
 /// How long the servers may take to form a cluster. They need a few seconds.
 const READY_TIMEOUT: Duration = Duration::from_secs(90);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The folder for the directories of servers that have left the cluster.
+const REMOVED: &str = "removed";
+
+/// The setting that must be equal on all metaservers, so that their checkpoints have an archive.
+const ARCHIVE_LOG: &str = "archive_log";
 
 /// The first bytes of a Debian package.
 const PACKAGE_MAGIC: &[u8] = b"!<arch>\ndebian-binary";
@@ -64,22 +72,74 @@ struct Server {
     files: ServerFiles,
 }
 
+impl Server {
+    fn is_at(&self, (role, address): &(Role, Address)) -> bool {
+        self.files.name.role == *role && self.host == address.host()
+    }
+
+    fn is_deployed(&self) -> bool {
+        self.dir.join(DEPLOYED).exists()
+    }
+
+    /// The command that takes the server out of the cluster.
+    fn removal(&self) -> String {
+        let name = &self.files.name;
+        format!("'quarry {} remove {}'", name.role, name.id())
+    }
+
+    /// Gives a server of an earlier run the `wanted` settings, unless it is too late for that.
+    fn update(&self, wanted: Table) -> Result<()> {
+        let disks = |files: &ServerFiles| files.data_directories(Path::new(""));
+        let name = self.files.config_name();
+        let mut config: Table = self.files.texts[&name].parse()?;
+        config.extend(wanted);
+        let updated = self.files.with_config(config.to_string())?;
+        let has_address = updated.setting("advertise") == self.files.setting("advertise");
+        if has_address && disks(&updated) == disks(&self.files) {
+            return Ok(());
+        }
+        // The cluster knows a metaserver's address from its enrolment on.
+        ensure!(
+            !self.is_deployed() && self.files.name.role == Role::Dataserver,
+            "{} on {} already has another address or other data directories (see {}): use those, or run {} \
+             and then this command again",
+            self.files.title(),
+            self.host,
+            self.dir.join(name).display(),
+            self.removal()
+        );
+        write(&self.dir.join(name), &config.to_string())
+    }
+}
+
 impl Deploy {
     /// Runs the command.
     ///
     /// # Errors
     /// A file is invalid, a machine fails, or the cluster does not become ready.
     pub fn run(self, context: &Context) -> Result<()> {
-        let (mut servers, added) = (read_servers(&self.dir)?, self.additions.servers()?);
+        let (mut all, added) = (read_servers(&self.dir)?, self.additions.servers()?);
         let client_path = std::path::absolute(self.dir.join("client.toml"))?;
         let client_file = ClientFile::load(&client_path)?;
         if let Some(package) = &self.package {
             check_package(package)?;
         }
-        let checkpoints = self.checkpoints.plan()?.filter(|_| added.is_empty());
-        if !added.is_empty() {
-            servers = self.enrol(servers, &added, &client_file)?;
+        let checkpoints = self.checkpoints.plan()?;
+        let checkpoints = checkpoints.filter(|_| added.is_empty() || self.checkpoints.is_given());
+        let is_meant =
+            |server: &Server| added.is_empty() || added.iter().any(|new| server.is_at(new));
+        if all.iter().any(Server::is_deployed)
+            && let Some(roster) = Roster::if_running(&client_file)?
+        {
+            all = self.without_removed(all, &roster)?;
+            let is_down = |server: &&Server| {
+                server.is_deployed() && is_meant(server) && !roster.is_up(&server.files.name)
+            };
+            let mut down = all.iter().filter(is_down);
+            down.try_for_each(|server| self.check_installed(server))?;
         }
+        all = self.enrol(all, &added, &client_file)?;
+        let (servers, others): (Vec<Server>, Vec<Server>) = all.into_iter().partition(is_meant);
         for (host, pending) in pending_by_host(&servers) {
             self.install(host, &pending).map_err(|error| {
                 anyhow!("cannot deploy to {host}: {error:#}; correct that and run the same command again")
@@ -93,12 +153,17 @@ impl Deploy {
             &client_file,
             &servers,
         ))))?;
-        if let Some(plan) = &checkpoints {
-            self.schedule_checkpoints(plan, &servers, &client_file)
-                .map_err(|error| {
-                    anyhow!("the cluster is running, but cannot write checkpoints: {error:#}")
-                })?;
-        }
+        let prepared = match &checkpoints {
+            Some(plan) => {
+                let running = others.iter().filter(|server| server.is_deployed());
+                self.schedule_checkpoints(plan, servers.iter().chain(running), &client_file)
+            }
+            None => Ok(()),
+        };
+        let prepared = prepared.and_then(|()| self.share_checkpoints(&added, &client_file));
+        prepared.map_err(|error| {
+            anyhow!("the cluster is running, but cannot write checkpoints: {error:#}")
+        })?;
 
         if context.json {
             let mut objects = Vec::new();
@@ -118,16 +183,48 @@ impl Deploy {
         ))
     }
 
-    /// Creates the directories of the added servers, unless an earlier run has. Returns those servers.
+    /// Moves the directories of servers that have left the cluster out of the way, so that their machines can be added again.
+    fn without_removed(&self, servers: Vec<Server>, roster: &Roster) -> Result<Vec<Server>> {
+        let (removed, present): (Vec<_>, Vec<_>) =
+            (servers.into_iter()).partition(|server| roster.is_removed(&server.files.name));
+        for Server { dir, host, files } in removed {
+            let folder = self.dir.join(REMOVED);
+            let to = folder.join(format!("{}-{}", files.name.role, files.name.id()));
+            let moved = std::fs::create_dir_all(&folder).and_then(|()| std::fs::rename(&dir, &to));
+            moved.with_context(|| format!("cannot move {} to {}", dir.display(), to.display()))?;
+            note!(
+                "{host}: {} was removed from the cluster; its files are now in {}",
+                files.title(),
+                to.display()
+            );
+        }
+        Ok(present)
+    }
+
+    /// Fails if the machine of a deployed server no longer has it.
+    fn check_installed(&self, server: &Server) -> Result<()> {
+        let (host, files) = (&server.host, &server.files);
+        let config = format!("{STATE}/{}/{}", files.name.role, files.config_name());
+        let test = format!("test -e {config}");
+        let code = self.ssh_exit_code(host, &test, &mut std::io::empty())?;
+        ensure!(
+            code != Some(1),
+            "{} was deployed to {host}, but {config} is gone there: run {}, and then add the machine again with \
+             --{} {host}",
+            files.title(),
+            server.removal(),
+            files.name.role
+        );
+        Ok(())
+    }
+
+    /// Creates or updates the directories of the added servers. Returns all servers.
     fn enrol(
         &self,
         mut known: Vec<Server>,
         added: &[(Role, Address)],
         file: &ClientFile,
     ) -> Result<Vec<Server>> {
-        let is_at = |server: &Server, (role, address): &(Role, Address)| {
-            server.files.name.role == *role && server.host == address.host()
-        };
         let mut disks = self.additions.disks.clone();
         if disks.is_empty() {
             let first = known
@@ -138,33 +235,57 @@ impl Deploy {
             });
         }
         for new @ (role, address) in added {
-            if !known.iter().any(|server| is_at(server, new)) {
+            let mut settings = additions::settings(*role, address, &disks);
+            if let Some(server) = known.iter().find(|server| server.is_at(new)) {
+                if self.additions.disks.is_empty() && server.is_deployed() {
+                    settings.remove("disks");
+                }
+                server.update(settings)?;
+            } else {
                 // A mistyped name must not leave an invited metaserver behind.
                 let host = address.host();
                 self.ssh(host, "true", &mut std::io::empty())
                     .with_context(|| format!("cannot add {host}"))?;
-                additions::enrol(&self.dir, file, *role, address, &disks)?;
-                known = read_servers(&self.dir)?;
+                let peer = known.iter().find(|server| server.files.name.role == *role);
+                let archives = peer.and_then(|peer| peer.files.setting(ARCHIVE_LOG));
+                settings.extend(archives.map(|value| (ARCHIVE_LOG.to_owned(), value.clone())));
+                additions::enrol(&self.dir, file, *role, address, settings)?;
             }
+            known = read_servers(&self.dir)?;
         }
-        known.retain(|server| added.iter().any(|new| is_at(server, new)));
         Ok(known)
     }
 
-    fn schedule_checkpoints(
+    /// Creates the directory of the scheduled checkpoints on the added metaservers, any of which may become the leader.
+    fn share_checkpoints(&self, added: &[(Role, Address)], file: &ClientFile) -> Result<()> {
+        for (_, address) in added.iter().filter(|(role, _)| *role == Role::Metaserver) {
+            let mut dir = None;
+            run_client(interruptible(Box::pin(async {
+                let client = Client::connect(file.clone()).await?;
+                let status = client.recovery_status().await;
+                client.close().await.ok();
+                dir = status?.schedule.map(|status| status.schedule.dir);
+                Ok(())
+            })))?;
+            dir.map_or(Ok(()), |dir| self.create_directory(address.host(), &dir))?;
+        }
+        Ok(())
+    }
+
+    fn create_directory(&self, host: &str, dir: &str) -> Result<()> {
+        self.ssh(host, CREATE_DIRECTORY, &mut dir.as_bytes())
+            .with_context(|| format!("cannot create {dir} on {host}"))
+    }
+
+    fn schedule_checkpoints<'a>(
         &self,
         plan: &Plan,
-        servers: &[Server],
+        servers: impl Iterator<Item = &'a Server>,
         file: &ClientFile,
     ) -> Result<()> {
         if let Some(dir) = &plan.dir {
-            for Server { host, .. } in servers
-                .iter()
-                .filter(|server| server.files.name.role == Role::Metaserver)
-            {
-                self.ssh(host, CREATE_DIRECTORY, &mut dir.as_bytes())
-                    .with_context(|| format!("cannot create {dir} on {host}"))?;
-            }
+            let mut hosts = servers.filter(|server| server.files.name.role == Role::Metaserver);
+            hosts.try_for_each(|server| self.create_directory(&server.host, dir))?;
         }
         run_client(interruptible(Box::pin(async {
             let client = Client::connect(file.clone()).await?;
@@ -196,6 +317,26 @@ impl Deploy {
 
     /// Runs a command as root on `host`. Its messages and those of ssh go to standard error.
     fn ssh(&self, host: &str, command: &str, input: &mut dyn Read) -> Result<()> {
+        match self.ssh_exit_code(host, command, input)? {
+            Some(0) => Ok(()),
+            Some(127) => {
+                bail!("a program is missing there (install Quarry on it, or pass --package FILE)")
+            }
+            Some(255) => bail!(
+                "'ssh {}@{host}' failed (to log in as another user, pass --ssh-user)",
+                self.ssh_user.trim()
+            ),
+            _ => bail!("the installation failed with the message above"),
+        }
+    }
+
+    /// Like [`Deploy::ssh`], but returns the exit code.
+    fn ssh_exit_code(
+        &self,
+        host: &str,
+        command: &str,
+        input: &mut dyn Read,
+    ) -> Result<Option<i32>> {
         let user = self.ssh_user.trim();
         let sudo = if user == "root" { "" } else { "sudo -n " };
         let mut child = Command::new("ssh")
@@ -209,16 +350,11 @@ impl Deploy {
         let sent = std::io::copy(input, &mut pipe);
         drop(pipe);
         // The exit code comes first, because it explains a broken pipe.
-        match child.wait()?.code() {
-            Some(0) => Ok(sent.map(drop)?),
-            Some(127) => {
-                bail!("a program is missing there (install Quarry on it, or pass --package FILE)")
-            }
-            Some(255) => {
-                bail!("'ssh {user}@{host}' failed (to log in as another user, pass --ssh-user)")
-            }
-            _ => bail!("the installation failed with the message above"),
+        let code = child.wait()?.code();
+        if code == Some(0) {
+            sent?;
         }
+        Ok(code)
     }
 }
 
@@ -265,7 +401,7 @@ fn read_servers(dir: &Path) -> Result<Vec<Server>> {
 fn pending_by_host(servers: &[Server]) -> BTreeMap<&str, Vec<&Server>> {
     let mut hosts: BTreeMap<&str, Vec<&Server>> = BTreeMap::new();
     for server in servers {
-        if server.dir.join(DEPLOYED).exists() {
+        if server.is_deployed() {
             note!(
                 "{}: {} is already deployed",
                 server.host,
@@ -319,28 +455,14 @@ async fn wait_until_ready(file: &ClientFile, servers: &[Server]) -> Result<()> {
 
 /// Fails with the reason why the cluster is not ready.
 async fn probe(file: &ClientFile, servers: &[Server]) -> Result<()> {
-    let client = Client::connect(file.clone()).await?;
-    let (status, metaservers) = (client.status().await, client.metaservers().await);
-    client.close().await.ok();
-    let (status, metaservers) = (status?, metaservers?);
+    let roster = Roster::fetch(file).await?;
     for Server { host, files, .. } in servers {
-        let id = files.name.server_id()?;
-        let is_up = match files.name.role {
-            Role::Metaserver => metaservers
-                .iter()
-                .any(|one| one.id == id && one.standing.is_some()),
-            _ => status
-                .servers
-                .iter()
-                .any(|one| one.server == id && one.serves == Liveness::Up),
-        };
+        let is_up = roster.is_up(&files.name);
         ensure!(is_up, "{} on {host} is not up", files.title());
     }
+    let mut pools = roster.status.pools.iter();
     ensure!(
-        status
-            .pools
-            .iter()
-            .all(|(_, _, groups)| groups.unwritable == 0),
+        pools.all(|(_, _, groups)| groups.unwritable == 0),
         "it accepts no writes ('quarry status' has the cause)"
     );
     Ok(())

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Each service has a directory here that is named after its role, as in packaging/systemd.
-const STATE: &str = "/var/lib/quarry";
+pub(super) const STATE: &str = "/var/lib/quarry";
 
 /// The limit on standard input. The files of two servers have a few KiB.
 const INPUT_LEN_MAX: u64 = 16 << 20;
@@ -153,6 +153,20 @@ impl<'a> Plan<'a> {
             present.id(),
             present.cluster,
             self.server.service()
+        );
+        let config = self.config();
+        let text = fs::read_to_string(&config);
+        let text = text.with_context(|| format!("cannot read {}", config.display()))?;
+        let installed = self.server.with_config(text)?;
+        // The admin may have added disks since.
+        let present = installed.data_directories(&self.home);
+        let wanted = self.server.data_directories(&self.home);
+        ensure!(
+            wanted.iter().all(|dir| present.contains(dir))
+                && installed.setting("advertise") == self.server.setting("advertise"),
+            "{} is already installed with other data directories or another address: use those, or change {}",
+            self.server.title(),
+            config.display()
         );
         Ok(())
     }
@@ -299,6 +313,9 @@ mod tests {
             let error = install(&other, state.path()).unwrap_err().to_string();
             assert!(error.contains("already holds metaserver 1"), "{error}");
         }
+        let moved = first.with_config(edited.replace("\"state\"", "\"other\""));
+        let error = install(&moved.unwrap(), state.path()).unwrap_err();
+        assert!(error.to_string().contains("already installed"), "{error}");
         assert_eq!(fs::read_to_string(&config).unwrap(), edited);
     }
 

@@ -4,6 +4,7 @@ mod additions;
 mod checkpoints;
 mod deploy;
 mod install;
+mod roster;
 mod server_files;
 
 use super::join_token::JoinToken;

@@ -118,6 +118,21 @@ impl ServerFiles {
         Ok(Address::parse(address, 1)?.host().to_owned())
     }
 
+    /// The value of a key in its configuration.
+    pub fn setting(&self, key: &str) -> Option<&Value> {
+        self.config.get(key)
+    }
+
+    /// The same files with another configuration.
+    ///
+    /// # Errors
+    /// It is not TOML.
+    pub fn with_config(&self, text: String) -> Result<ServerFiles> {
+        let mut texts = self.texts.clone();
+        texts.insert(self.config_name(), text);
+        ServerFiles::new(texts)
+    }
+
     /// The directories in which the server stores data if its files are in `home`.
     pub fn data_directories(&self, home: &Path) -> Vec<PathBuf> {
         let disks = self.config.get("disks").and_then(Value::as_array);

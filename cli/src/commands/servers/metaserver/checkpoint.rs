@@ -78,6 +78,11 @@ pub enum Encryption {
 }
 
 impl Password {
+    /// Whether the command line names a file with a password.
+    pub fn is_given(&self) -> bool {
+        self.password_file.is_some()
+    }
+
     fn read(&self) -> Result<Option<Vec<u8>>> {
         let (password, source) = match (&self.password_file, std::env::var_os(PASSWORD_VARIABLE)) {
             (Some(path), _) => (

@@ -36,6 +36,12 @@ pub fn scheduled_time(name: &[u8]) -> Option<Nanos> {
     ))
 }
 
+/// The prefix of the names of the snapshots that backups take. The backup's id follows.
+pub const SNAPSHOT_PREFIX: &str = "backup-";
+
+/// The prefix of the holds that backups place.
+pub const HOLD_PREFIX: &str = "backup ";
+
 /// The state of the scheduled backups of a shard or of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupStatus {

@@ -1,9 +1,11 @@
-//! The cursors of watchers. From feature level 5 on, a cursor is one or two snapshots whose names describe it.
+//! The cursors of watchers. From feature level 5 on, a cursor is up to three snapshots whose names describe it.
 //!
-//! The older snapshot is the state that the watcher has acknowledged, and the newer one the state that it is reporting.
+//! The oldest snapshot is that of the last batch that the watcher has acknowledged. A later one may show no difference to it,
+//! and the newest may be the state that the watcher is reporting.
 
-use crate::ids::{Uid, Version};
+use crate::ids::{InodeId, Uid, Version};
 use crate::time::Nanos;
+use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = ".watch.";
 
@@ -12,6 +14,20 @@ pub const LIFETIME_MAX: u32 = 30 * 86_400;
 
 /// The limit on the snapshots of cursors in one directory. One user may have half of them.
 pub const SNAPSHOTS_MAX: usize = 1_024;
+
+/// Precedes the machine in the name of a machine's cursor. All machines act as the same two uids.
+pub const MACHINE_SEPARATOR: char = '@';
+
+/// The path by which a reader finds a cursor's directory. Shard 0 records it, because a replacement can be in any shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CursorPath {
+    /// The cursor's name.
+    pub name: String,
+    /// The path.
+    pub path: Vec<u8>,
+    /// The directory to which it leads now. `None` forgets the path.
+    pub dir: Option<InodeId>,
+}
 
 /// The name of a cursor's snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,6 +72,13 @@ impl CursorName {
         format!("/{PREFIX}{uid}.{lifetime}.{incarnation}.{step}.{name}").into_bytes()
     }
 
+    /// Like [`CursorName::to_request`], with the mark of [`is_bound`]: a zero before the uid, which earlier releases ignore.
+    pub fn to_bound_request(&self) -> Vec<u8> {
+        let mut request = self.to_request();
+        request.insert(1 + PREFIX.len(), b'0');
+        request
+    }
+
     /// The reverse of [`CursorName::to_request`], with the name to store.
     pub fn from_request(request: &[u8]) -> Option<(CursorName, &[u8])> {
         let stored = request.strip_prefix(b"/")?;
@@ -74,6 +97,11 @@ impl CursorName {
                 .saturating_add(i64::from(self.lifetime) * 1_000_000_000),
         )
     }
+}
+
+/// Whether a cursor's snapshot was taken by release 0.6.0 or later, which records its [`CursorPath`] and names its machine.
+pub fn is_bound(snapshot: &[u8]) -> bool {
+    matches!(snapshot.get(PREFIX.len()..), Some([b'0', b'0'..=b'9', ..]))
 }
 
 /// Whether a snapshot belongs to a cursor.

@@ -1,5 +1,7 @@
 //! Messages about files and directories.
 
+#[doc(hidden)]
+pub mod attachments;
 pub mod attr;
 #[doc(hidden)]
 pub mod direct;

@@ -62,6 +62,9 @@ pub enum AccountOp {
     /// All machines for an admin, and for a machine itself. → `Machines`
     #[doc(hidden)]
     Machines,
+    /// The directories that are granted to machines and superusers. Open to all users. → `GrantedDirectories`
+    #[doc(hidden)]
+    GrantedDirectories,
 }
 
 /// A setting of the cluster that is on or off.
@@ -265,6 +268,8 @@ pub enum AccountReply {
     Switch(bool),
     #[doc(hidden)]
     Machines(Vec<Machine>),
+    #[doc(hidden)]
+    GrantedDirectories(Vec<InodeId>),
 }
 
 /// The public half of the credentials with which a user signs S3 requests.

@@ -3,6 +3,7 @@
 mod accounts;
 mod certificates;
 mod clocks;
+mod cursors;
 pub(in crate::serve) mod dashboard;
 mod encryption;
 pub(super) mod gateways;
@@ -20,6 +21,7 @@ mod upgrade;
 
 use super::ClusterService;
 use crate::serve::requests::caller::Peer;
+use crate::serve::workers::schedules::hide_schedule_paths;
 use quarry_common::ids::{PgId, PoolId};
 use quarry_common::limits::PAGE_ENTRIES_MAX;
 use quarry_common::wire::meta::Caller;
@@ -30,6 +32,11 @@ use quarry_metaserver_state::engine::callers;
 use std::time::Instant;
 
 impl ClusterService {
+    /// Whether a report may name any path. Servers ask for their dashboards and metrics.
+    fn sees_all_paths(&self, peer: &Peer) -> bool {
+        peer.user().is_err() || self.check_admin(peer).is_ok()
+    }
+
     pub(in crate::serve) async fn cluster_admin(
         &self,
         peer: &Peer,
@@ -69,10 +76,14 @@ impl ClusterService {
             AdminOp::Reclaiming => Ok(AdminReply::Reclaiming(
                 self.handle_refused_writer() || self.is_settling(),
             )),
+            AdminOp::BindCursor(place) => {
+                let caller = self.caller(peer, act_as, &[])?;
+                self.bind_cursor(&caller, place).await?;
+                Ok(AdminReply::Done)
+            }
             AdminOp::Backups => {
                 let mut status = Box::pin(self.backup_status()).await?;
-                let acts_as_admin = act_as.as_ref().is_none_or(|caller| caller.superuser);
-                if self.check_admin(peer).is_err() || !acts_as_admin {
+                if !self.sees_all_paths(peer) {
                     status.hide_paths();
                 }
                 Ok(AdminReply::Backups(status))
@@ -99,6 +110,9 @@ impl ClusterService {
                 warnings.extend(self.other_shards_warnings().await?);
                 warnings.extend(self.endpoint.incompatible_servers());
                 warnings.extend(self.clock_warnings(&servers)?);
+                if !self.sees_all_paths(peer) {
+                    hide_schedule_paths(&mut warnings);
+                }
                 Ok(AdminReply::Warnings(warnings))
             }
             AdminOp::Pgs { pool, from } => {

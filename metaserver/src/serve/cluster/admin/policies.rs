@@ -72,6 +72,11 @@ impl ClusterService {
         self.require(Feature::ErasureCodingAndQuotas, "erasure coding")?;
         let (owner, ancestors) = self.find_directory(dir).await?;
         fences::check_setting(&*self.kv, caller, &ancestors)?;
+        let is_granted = |dir: &InodeId| caller.has_claim(Claim::Within(*dir));
+        if caller.is_confined() && !ancestors.iter().any(is_granted) {
+            let text = "outside the directories of this machine";
+            return Err(Error::new(Code::AccessDenied, text));
+        }
         let is_in_subtree = ancestors
             .into_iter()
             .any(|dir| caller.has_claim(Claim::SuperuserOf(dir)));

@@ -3,6 +3,7 @@
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::serve::shards::placement::{choose_members, preferred_leaders, targets};
+use crate::serve::workers::schedules::hide_schedule_paths;
 use quarry_common::ids::{ServerId, ShardId, Version};
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::shards::{ShardInfo, ShardTable, ShardsOp, ShardsReply};
@@ -16,7 +17,14 @@ impl ClusterService {
         self.consensus.read_barrier().await?;
         match op {
             ShardsOp::Table => {}
-            ShardsOp::Status => return self.shard_statuses().await.map(ShardsReply::Status),
+            ShardsOp::Status => {
+                let mut all = self.shard_statuses().await?;
+                if !self.sees_all_paths(peer) {
+                    let reports = all.iter_mut().flat_map(|status| &mut status.report);
+                    reports.for_each(|report| hide_schedule_paths(&mut report.warnings));
+                }
+                return Ok(ShardsReply::Status(all));
+            }
             ShardsOp::Add { shard, on } => {
                 self.check_admin(peer)?;
                 self.add_shard(shard, on).await?;

@@ -427,6 +427,10 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
         Action::Protection(change) => {
             crate::cluster::protection::apply(txn, change).map(|()| Reply::Nothing)
         }
+        Action::BindCursor(uid, place) => {
+            crate::namespace::cursors::bind(txn, uid, &place);
+            Ok(Reply::Nothing)
+        }
         Action::PurgeDeleted(expiries) => {
             crate::namespace::undelete::expire_early(txn, &expiries).map(|()| Reply::Nothing)
         }

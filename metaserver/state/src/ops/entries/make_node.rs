@@ -4,6 +4,7 @@ use super::make;
 use crate::engine::txn::{Actor, Txn};
 use crate::format::op_error::OpResult;
 use crate::format::refusal::{Name, Refusal};
+use crate::namespace::subtrees;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{FileKind, NewMode, NodeKind, OpReply};
 
@@ -22,7 +23,7 @@ pub fn make_node(
         NodeKind::CharDevice(device) => (FileKind::CharDevice, Some(device)),
         NodeKind::BlockDevice(device) => (FileKind::BlockDevice, Some(device)),
     };
-    if device.is_some() && !actor.caller.superuser {
+    if device.is_some() && !subtrees::has_all_rights(txn, actor.caller, parent)? {
         let name = Name::of(name);
         return Err(Refusal::DeviceNeedsSuperuser { name }.into());
     }

@@ -63,7 +63,12 @@ fn readable_then(
     check_file(inode, &record).map_err(OpError::Refused)?;
     let acl = acls::access(&then, inode, &record).map_err(OpError::Broken)?;
     // A machine's directory may be a part of the snapshot.
-    let viewer = subtrees::in_snapshot(state, actor.caller, dir).map_err(OpError::Broken)?;
+    let viewer = if txn.level() >= FeatureLevel::V6 {
+        subtrees::throughout_snapshot(state, actor.caller, dir)
+    } else {
+        subtrees::in_snapshot(state, actor.caller, dir)
+    };
+    let viewer = viewer.map_err(OpError::Broken)?;
     confinement::check(&then, &viewer, inode)?;
     let caller = if viewer.is_confined() {
         subtrees::caller_at(&then, &viewer, inode)
@@ -86,7 +91,7 @@ pub fn writable(txn: &mut Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> OpResul
     if record.links > 0 {
         depth::check(txn, record.parent, 0)?;
     }
-    if !actor.caller.superuser {
+    if !subtrees::has_all_rights(txn, actor.caller, inode)? {
         drop_privileges(actor, &mut record);
     }
     // Any write, even by root, drops the file capabilities, which were granted to the old contents.

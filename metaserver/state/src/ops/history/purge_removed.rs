@@ -12,7 +12,7 @@ use crate::format::place::Place;
 use crate::format::refusal::Name;
 use crate::format::removed_record::RemovedRecord;
 use crate::namespace::access::owns;
-use crate::namespace::{names, undelete};
+use crate::namespace::{names, subtrees, undelete};
 use quarry_common::Code;
 use quarry_common::ids::Version;
 use quarry_common::wire::meta::OpReply;
@@ -41,12 +41,13 @@ pub fn purge_removed(
     };
     let record = txn.referred_inode(removed.inode)?;
     names::check_may_remove(txn, actor, place.parent, &directory, &record)?;
-    if !owns(actor.caller, &record) && !owns(actor.caller, &directory) {
+    let is_root = subtrees::has_all_rights(txn, actor.caller, place.parent)?;
+    if !is_root && !owns(actor.caller, &record) && !owns(actor.caller, &directory) {
         let why = "only its owner, the owner of its directory or an admin may do that";
         return refuse(Code::NotPermitted, why);
     }
     // The entries below a directory are purged with it, without their own permission checks.
-    if record.is_directory() && record.links > 0 && !actor.caller.superuser {
+    if record.is_directory() && record.links > 0 && !is_root {
         let why = "an admin removed this tree in one step, and only an admin may purge it";
         return refuse(Code::NotPermitted, why);
     }

@@ -17,7 +17,7 @@ use quarry_common::limits::{SCHEDULES_PER_DIRECTORY_MAX, SNAPSHOTS_PER_DIRECTORY
 use quarry_common::retention::Retention;
 use quarry_common::time::Nanos;
 use quarry_common::version::{Feature, FeatureLevel};
-use quarry_common::wire::meta::{OpReply, Plan, Schedule, ScheduleChange};
+use quarry_common::wire::meta::{Caller, OpReply, Plan, Schedule, ScheduleChange};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_store::{Family, KvRead, read_all};
 use serde::{Deserialize, Serialize};
@@ -60,6 +60,15 @@ pub fn schedules(
 }
 
 impl ScheduleRecord {
+    /// Like [`ScheduleRecord::told`], for any user. A backup reads as an admin, so its messages can name any file.
+    pub fn told_to(mut self, caller: &Caller, dir: InodeId, number: Version) -> Schedule {
+        if self.plan.backup.is_some() && !caller.superuser {
+            let text = "the last run had a problem: an admin can see the details";
+            self.failed = self.failed.map(|_| text.to_owned());
+        }
+        self.told(dir, number)
+    }
+
     /// Converts the record to its form in replies.
     pub fn told(self, dir: InodeId, number: Version) -> Schedule {
         Schedule {

@@ -216,7 +216,9 @@ pub fn change(
                 let name = Name::of(&snapshot.name);
                 return Err(Refusal::SnapshotLockShortened { name }.into());
             }
-            check_may_lock(txn, actor, *until).map_err(OpError::Refused)?;
+            if !subtrees::has_all_rights(txn, actor.caller, dir)? {
+                check_may_lock(txn, *until).map_err(OpError::Refused)?;
+            }
             snapshot.locked_until = *until;
             ("snapshot_lock", ("until", Value::Time(*until)))
         }
@@ -244,11 +246,11 @@ fn hold(snapshot: &mut SnapshotRecord, label: &str) -> Result<()> {
     Ok(())
 }
 
-/// Limits the duration of a lock, except for admins.
-fn check_may_lock(txn: &Txn<'_>, actor: &Actor<'_>, until: Nanos) -> Result<()> {
+/// Limits the duration of an ordinary user's lock.
+fn check_may_lock(txn: &Txn<'_>, until: Nanos) -> Result<()> {
     // Whole days: a client's clock may be a little ahead.
     let days = until.0.saturating_sub(txn.time().0) / 86_400_000_000_000;
-    if actor.caller.superuser || days <= SNAPSHOT_LOCK_DAYS_MAX as i64 {
+    if days <= SNAPSHOT_LOCK_DAYS_MAX as i64 {
         return Ok(());
     }
     Err(Refusal::SnapshotLockTooLong.into())

@@ -191,6 +191,9 @@ mod tests {
         const PERIODS: [u32; 3] = [0, 10, 1_000];
         for number in 0..PERIODS.len().pow(4) {
             let mut world = keeping(0);
+            for level in 2..=6 {
+                world.act(Action::RaiseFeatureLevel(level)).unwrap();
+            }
             let dir = InodeId::ROOT;
             let mut last = None;
             for step in 0..4 {

@@ -119,4 +119,23 @@ def a_machines_mount_serves_users_and_squashes_root():
     until(is_refused)
 
 
+def a_machine_does_what_its_flags_promise():
+    admin("mkdir /site /site/hidden", "mkdir --shard 1 /site/a", "mkdir --shard 2 /site/b", "put - /site/a/file")
+    admin("user add anna --uid 2001", "chown -R anna /site/a", "chmod 700 /site/a")
+    enrol("rooted", "/site/a /site/b --root")
+    enrol("reader", "/site/a --root --read-only")
+    for line in [
+        *["snapshot create /site/a s", "rm /site/a/file", "undelete purge /site/a", "snapshot restore /site/a --at s --yes"],
+        *["policy set /site/a undelete=2d", "policy get /site/a", "schedule add /site/a --every 1d"],
+    ]:
+        quarry("--cluster", "rooted.toml", *line.split())
+    for line in ["backup init repo", "backup create /site/a repo", "watch /site/a --cursor c --once --existing"]:
+        quarry("--cluster", "reader.toml", *line.split())
+    for line in ["snapshot create /site/a t", "snapshot delete /site/a s", "policy set /site/a undelete=0"]:
+        assert not succeeds("reader", line), line
+    quarry("--cluster", "rooted.toml", "mount", "--subdir", "/site", site := mountpoint("site"))
+    assert sorted(os.listdir(site)) == ["a", "b"] and (site / "a/file").read_text() == "text\n"
+    assert not os.path.exists(site / "hidden") and not succeeds("rooted", "mkdir /site/c")
+
+
 run(globals())

@@ -10,7 +10,9 @@ use std::process::Command;
 fn run(script: &str, scenario: &str, before: &Path) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let flags: &[&str] = match script {
-        "machines.py" | "watching.py" | "department.py" | "adoption.py" => &["--shards", "3"],
+        "machines.py" | "callers.py" | "watching.py" | "department.py" | "adoption.py" => {
+            &["--shards", "3"]
+        }
         "costs.py" => &["--shards", "1", "--metrics-listen", "127.0.0.1:9410"],
         _ => &["--shards", "1"],
     };
@@ -98,12 +100,22 @@ scripted! { "machines.py":
     a_machine_reaches_only_its_directories
     a_machines_token_and_key_can_end
     a_machines_mount_serves_users_and_squashes_root
+    a_machine_does_what_its_flags_promise
+}
+
+scripted! { "callers.py": every_caller_gets_the_access_of_the_model }
+
+scripted! { "attachments.py":
+    every_attachment_follows_the_table
+    every_attachment_follows_the_table_across_shards
 }
 
 scripted! { "watching.py":
     a_replica_follows_random_changes_across_shards
     a_watcher_sees_only_what_it_may_list
     a_lost_cursor_never_continues_in_silence
+    a_cursor_belongs_to_one_reader_and_one_directory
+    the_snapshot_of_a_batch_lasts_until_the_next_batch
 }
 
 scripted! { "department.py":

@@ -104,4 +104,41 @@ def a_lost_cursor_never_continues_in_silence():
     admin("fsck")
 
 
+def a_cursor_belongs_to_one_reader_and_one_directory():
+    admin("mkdir /a /b", "mkdir -m 777 --shard 1 /a/inbox", "mkdir -m 777 --shard 2 /b/inbox", "mkdir --shard 2 /a/inbox/far")
+    readers = [()]
+    for name in ("one", "two"):
+        quarry("machine", "join", quarry("machine", "add", name, "/a", "/b", "--root"), "--out", f"{name}.toml")
+        readers.append(("--cluster", f"{name}.toml"))
+    trees = {(reader, top): Tree() for reader in readers for top in ("/a/inbox", "/b/inbox")}
+
+    def check_all():
+        for (reader, top), tree in trees.items():
+            catch_up(tree, top, *reader)
+            tree.check(quarry("find", top, "--json"), top)
+
+    for change in ["put - /a/inbox/1", "put - /b/inbox/2", "mv /a/inbox/1 /a/inbox/far/1", "mv /a/inbox/far /b/inbox"]:
+        admin(change)
+        check_all()
+    admin("rm /b/inbox/2")
+    assert "has a cursor" in quarry("undelete", "purge", "/b/inbox", stderr=subprocess.STDOUT, text=True)
+    admin("watch /b/inbox --cursor c --forget --user two", "rm -r /a/inbox")
+    assert "--forget" in refused(*readers[2], "watch", "/b/inbox", "--cursor", "c", "--once")
+    trees = {(reader, "/b/inbox"): trees[reader, "/b/inbox"] for reader in readers[:2]}
+    check_all()
+
+
+def the_snapshot_of_a_batch_lasts_until_the_next_batch():
+    watch = ("watch", "/top", "--cursor", "c", "--once", "--json")
+    admin("mkdir /top /other", " ".join(watch), "put - /top/file")
+    snapshot = json.loads(quarry(*watch))["snapshot"]
+    for number in range(4):
+        # These leave no difference.
+        admin(f"put - /other/{number}", "put - /top/passing", "rm /top/passing")
+        assert quarry(*watch) == b"" and quarry("cat", f"{snapshot}/file") == b"text\n"
+    admin("put - /top/next")
+    assert json.loads(quarry(*watch))["path"] == "next"
+    refused("cat", f"{snapshot}/file")
+
+
 run(globals())

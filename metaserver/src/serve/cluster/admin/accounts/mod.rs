@@ -16,6 +16,8 @@ use quarry_metaserver_state::cluster::accounts;
 use quarry_metaserver_state::cluster::map_state::users;
 use quarry_metaserver_state::engine::callers;
 use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_store::blocking;
+use std::collections::BTreeSet;
 
 impl ClusterService {
     pub(super) async fn account(&self, peer: &Peer, op: AccountOp) -> Result<AccountReply> {
@@ -86,6 +88,16 @@ impl ClusterService {
             AccountOp::Machines => {
                 self.consensus.read_barrier().await?;
                 self.visible_machines(peer).map(AccountReply::Machines)
+            }
+            AccountOp::GrantedDirectories => {
+                peer.user()?;
+                self.consensus.read_barrier().await?;
+                let view = self.kv.view();
+                let machines = blocking(|| accounts::machines(&*view))?;
+                let of_machines = machines.into_iter().map(|machine| machine.grant.dirs);
+                let of_superusers = accounts::roles(&*view)?.superusers.into_values();
+                let dirs = BTreeSet::from_iter(of_machines.chain(of_superusers).flatten());
+                Ok(AccountReply::GrantedDirectories(Vec::from_iter(dirs)))
             }
             AccountOp::Switch(switch) => {
                 if !matches!(peer.name.role, Role::Metaserver | Role::Dataserver) {

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod grants;
+mod homes;
 mod nss;
 mod plan;
 mod site;
@@ -14,10 +15,12 @@ use cluster::AccessChanges;
 use plan::Plan;
 use quarry_client::Client;
 use quarry_common::error::Kind;
+use quarry_common::ids::Uid;
 use quarry_common::note;
 use quarry_common::wire::meta::User;
 use quarry_common::wire::meta::account::AccountChange;
 use serde_json::json;
+use std::collections::HashSet;
 
 /// A request has at most this many groups, or users of about this many bytes.
 const BATCH_GROUPS_MAX: usize = 5_000;
@@ -25,9 +28,9 @@ const BATCH_LEN: usize = 256 << 10;
 
 /// Import users and their groups from LDAP or another NSS source, or from a cluster
 ///
-/// Users keep their uids and gids, and get neither a home directory nor a client
-/// file. Run it periodically, always with all the groups. If a lookup fails,
-/// nobody is removed and nobody loses a group.
+/// Users keep their uids and gids, and get no client file. Run it periodically,
+/// always with all the groups. If a lookup fails, nobody is removed and nobody
+/// loses a group.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Import {
@@ -44,6 +47,9 @@ pub struct Import {
     /// Also remove imported users who are no longer members, and the users and keys that --from has lost
     #[arg(long)]
     remove: bool,
+    /// Create /home/NAME for the members who lack it
+    #[arg(long)]
+    homes: bool,
     /// Only show what would change
     #[arg(long)]
     dry_run: bool,
@@ -82,6 +88,20 @@ impl Import {
                 Box::pin(origin.record(client)).await?;
             }
         }
+        let mut homes = Vec::new();
+        if self.homes {
+            let known = client.accounts().await?.users;
+            let ids = known.iter().chain(&plan.added);
+            let ids: HashSet<_> = ids.map(|user| (&user.name, user.uid)).collect();
+            let is_member = |user: &&User| {
+                ids.contains(&(&user.name, user.uid))
+                    && !found.former.contains(&user.uid)
+                    && user.uid != Uid(0)
+            };
+            let members: Vec<&User> = found.users.iter().filter(is_member).collect();
+            homes = Box::pin(homes::create(client, &members, self.dry_run)).await?;
+            keys.insert_str(0, &format!("; homes: {} created", homes.len()));
+        }
         let failures = [&found.failures[..], &found.gaps].concat();
         plan.skipped
             .iter()
@@ -105,6 +125,7 @@ impl Import {
             "absent": plan.absent,
             "removed": removed,
             "groups": plan.groups,
+            "homes": homes,
             "keys_added": keys_added,
             "keys_removed": keys_removed,
             "withdrawn": withdrawn,
