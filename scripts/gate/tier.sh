@@ -14,7 +14,8 @@ long+=' or binary(cluster) and (
 )'
 # Tests that need root or other programs.
 cluster='binary(cluster) or binary(thrasher) or binary_id(quarry-tests)
-  or package(quarry-dataserver) and test(/^disk::tests::(mounts|power)::|an_unmounted_directory_is_skipped/)'
+  or package(quarry-dataserver) and test(/^disk::tests::(mounts|power)::|an_unmounted_directory_is_skipped/)
+  or package(quarry-common) and test(once_a_full_socket_has_space)'
 
 case $1 in
   quick) echo "not ($cluster) and not ($long)" ;;

@@ -14,5 +14,7 @@ pub mod task;
 pub mod telemetry;
 #[doc(hidden)]
 pub mod test_hooks;
+#[doc(hidden)]
+pub mod threads;
 pub mod trace;
 pub mod worker;

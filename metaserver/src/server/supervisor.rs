@@ -157,7 +157,7 @@ impl Attempts {
         let (mut cause, mut failures) = (Cause::Start, 0u32);
         loop {
             let mut builder = tokio::runtime::Builder::new_multi_thread();
-            let runtime = builder.enable_all().build();
+            let runtime = quarry_common::threads::build(&mut builder);
             let runtime = runtime.map_err(|error| no_threads().with_source(error))?;
             let (began, mut lock) = (Instant::now(), None);
             let delay = DELAY_STEP * failures.saturating_sub(1).min(FAILURES_MAX);

@@ -29,9 +29,7 @@ pub fn run_pipe_reader(work: impl Future<Output = Result<()>>) -> Result<()> {
 
 fn run_boxed(work: LocalFuture<'_, Result<()>>) -> Result<()> {
     quarry_common::telemetry::init_from(false, tracing::level_filters::LevelFilter::WARN);
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()?;
+    let runtime = quarry_common::threads::build(&mut tokio::runtime::Builder::new_multi_thread())?;
     let done = runtime.block_on(work);
     // Lets an interrupted command remove its temporary files, even those that a thread is still writing.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);

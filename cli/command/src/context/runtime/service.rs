@@ -43,10 +43,9 @@ type Body<'a> = Box<dyn FnOnce(Stopped) -> LocalFuture<'a, Result<()>> + 'a>;
 fn run_boxed(body: Body<'_>) -> Result<()> {
     quarry_common::telemetry::init(false);
     raise_file_limit();
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .max_blocking_threads(BLOCKING_THREADS_MAX)
-        .enable_all()
-        .build()?;
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime =
+        quarry_common::threads::build(builder.max_blocking_threads(BLOCKING_THREADS_MAX))?;
     let done = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;

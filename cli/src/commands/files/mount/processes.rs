@@ -130,9 +130,8 @@ impl Mount {
             set_parent_process_death_signal(Some(Signal::KILL))?;
         }
         let worker = Worker::inherit()?;
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .enable_all()
-            .build()?;
+        let runtime =
+            quarry_common::threads::build(&mut tokio::runtime::Builder::new_multi_thread())?;
         let done = runtime.block_on(async {
             let mut terminate = signal(SignalKind::terminate())?;
             let mut interrupt = signal(SignalKind::interrupt())?;
