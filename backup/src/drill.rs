@@ -280,7 +280,14 @@ async fn compare_pair(
     preserved: Preserved,
 ) -> Result<Option<(Vec<u8>, String)>> {
     let found = match differences(client, &pair, preserved).await {
-        Err(error) if error.code == Code::AccessDenied => vec![not_compared(&error)],
+        Err(error)
+            if matches!(
+                error.code,
+                Code::AccessDenied | Code::Io | Code::ChecksumMismatch
+            ) =>
+        {
+            vec![not_compared(&error)]
+        }
         found => found?,
     };
     Ok((!found.is_empty()).then(|| (pair.path, found.join("; "))))

@@ -220,6 +220,12 @@ impl Cluster {
             is_same = has_contents(blobs, contents, self.read(&there, &entry.name)?).await;
             self.try_chmod(&mut there, mode).await?;
         }
+        if let Err(error) = &is_same
+            && error.code == Code::Io
+        {
+            let what = format!("a file that cannot be read: {}", error.text);
+            return Err(in_the_way(name, &what));
+        }
         if !is_same? {
             return Err(in_the_way(name, "a file with other contents"));
         }

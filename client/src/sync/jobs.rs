@@ -96,10 +96,32 @@ impl Jobs {
         }
     }
 
+    /// Whether the target is in a cluster that has lost data, so that a file may need a new copy although it looks unchanged.
+    pub async fn target_has_losses(&self) -> bool {
+        match &self.trees.target {
+            Side::Cluster(client) => !self.transfer.known_loss(client).await.is_empty(),
+            _ => false,
+        }
+    }
+
+    async fn is_lost(&self, target: &Node) -> Result<bool> {
+        let Side::Cluster(client) = &self.trees.target else {
+            return Ok(false);
+        };
+        let known = self.transfer.known_loss(client).await;
+        (known.affects(client, &target.attr, &target.place.path)).await
+    }
+
     async fn update(&self, source: &Node, pair: &Pair, plan: Plan) -> Result<Outcome> {
         let Some(target) = pair.target.as_ref().filter(|_| plan != Plan::Copy) else {
             return self.copy(source, pair).await;
         };
+        if Box::pin(self.is_lost(target)).await.unwrap_or(false) {
+            return self.copy(source, pair).await;
+        }
+        if plan == Plan::Keep {
+            return Ok(Outcome::Unchanged);
+        }
         if plan == Plan::CompareContents {
             let slot = self.long_files.admit(source.attr.size).await;
             let compared =

@@ -240,7 +240,9 @@ impl Schedule<'_> {
             return self.enter(directory, pair).await.map(Some);
         }
         let job = self.links.job(directory, &pair, self.jobs.rules);
-        if let Some(Job::Update(Plan::Keep)) = job {
+        if let Some(Job::Update(Plan::Keep)) = job
+            && !Box::pin(self.jobs.target_has_losses()).await
+        {
             self.links.finish(&pair, Some(false));
             self.report.unchanged += 1;
             return Ok(None);

@@ -68,6 +68,8 @@ pub struct ChangeFeed {
     taken_at: Option<Instant>,
     /// Whether the second position was returned as a batch.
     is_reported: bool,
+    /// Whether this watcher has created the cursor.
+    is_new: bool,
 }
 
 impl Client {
@@ -116,6 +118,7 @@ impl Client {
                 last_batch: None,
                 taken_at: None,
                 is_reported: false,
+                is_new: newest.is_none(),
             };
             match watcher.positions.front() {
                 None => watcher
@@ -206,13 +209,20 @@ impl ChangeFeed {
         let old = &self.positions[0];
         // Another machine would continue a snapshot that does not name this one.
         let is_own = old.name.name == self.next.name;
-        if self.last_batch.is_none() && old.name.step > 0 && is_own && !is_expired(old) {
+        // A longer lifetime would outlast the cursor.
+        let is_alike = is_own && old.name.lifetime <= self.next.lifetime;
+        if self.last_batch.is_none() && old.name.step > 0 && is_alike && !is_expired(old) {
             self.last_batch = self.positions.pop_front();
         } else {
             self.client.drop_position(old).await?;
             self.positions.pop_front();
         }
         Ok(())
+    }
+
+    /// Whether the cursor did not exist before. A restore of the metadata to a time before its creation leaves no trace of it.
+    pub fn is_new(&self) -> bool {
+        self.is_new
     }
 
     async fn drop_last_batch(&mut self) -> Result<()> {

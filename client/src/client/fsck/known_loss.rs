@@ -5,7 +5,7 @@ use crate::client::namespace::shown;
 use crate::file::Reader;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::{ChunkId, FileOffset, PoolId};
+use quarry_common::ids::{ChunkId, FileOffset, InodeId, PoolId};
 use quarry_common::wire::meta::admin::{AdminOp, AdminReply};
 use quarry_common::wire::meta::scrub::{ScrubOp, ScrubReply};
 use quarry_common::wire::meta::{Attr, ExtentSource, FileKind};
@@ -55,10 +55,21 @@ impl KnownLoss {
             return Ok(());
         }
         let reader = Arc::new(Reader::new(client.clone(), file.inode, shown(path).into())?);
+        (self.check_prefix(client, &reader, file.inode, file.size)).await
+    }
+
+    /// Like [`KnownLoss::check`], for the first `len` bytes of the file of `reader`.
+    pub(crate) async fn check_prefix(
+        &self,
+        client: &Client,
+        reader: &Arc<Reader>,
+        inode: InodeId,
+        len: u64,
+    ) -> Result<()> {
         let mut at = 0;
-        while at < file.size {
-            let extents = (client.extents(file.inode, FileOffset(at), file.size - at)).await?;
-            at = (extents.last()).map_or(file.size, |last| last.offset.0 + last.len);
+        while at < len && !self.is_empty() {
+            let extents = (client.extents(inode, FileOffset(at), len - at)).await?;
+            at = (extents.last()).map_or(len, |last| last.offset.0 + last.len);
             for extent in extents {
                 let ExtentSource::Chunk { pool, chunk, .. } = extent.source else {
                     continue;

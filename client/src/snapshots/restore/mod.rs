@@ -468,6 +468,7 @@ impl Client {
         settled: &HashMap<InodeId, bool>,
         reopened: &mut Reopened,
     ) -> Result<Plan> {
+        let is_in_place = top.was.inode == top.dir;
         let (mut plan, mut waiting) = (Plan::default(), vec![top]);
         while let Some(Staying {
             path,
@@ -518,7 +519,8 @@ impl Client {
                             attr: Some(was), ..
                         }),
                     ) if settled.contains_key(&there.inode)
-                        && copied.kind == FileKind::Directory =>
+                        && copied.kind == FileKind::Directory
+                        && !(is_in_place && present.has_moved(was.inode, there.inode).await?) =>
                     {
                         waiting.push(Staying {
                             path: child_path(&path, &name),
@@ -545,6 +547,16 @@ impl Client {
         // If several steps are needed, removals first free the quota for the rest.
         plan.swaps.sort_by_key(|swap| swap.comes);
         Ok(plan)
+    }
+
+    /// Whether the directory `was` of a snapshot still exists, although `there` has taken its place. Its contents must not
+    /// come under the grants and settings of `there`.
+    async fn has_moved(&self, was: InodeId, there: InodeId) -> Result<bool> {
+        if was == there {
+            return Ok(false);
+        }
+        let paths = Box::pin(self.paths(InodeId::ROOT, &[was])).await?;
+        Ok(paths.iter().all(Result::is_ok))
     }
 
     async fn unlink_spare(&self, names: Vec<(InodeId, Vec<u8>)>) -> Result<()> {

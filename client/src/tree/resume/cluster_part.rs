@@ -7,6 +7,7 @@ use super::prefix::Prefix;
 use super::{SourceId, decode, encode, part_number};
 use crate::client::Client;
 use crate::client::files::unnamed::PART_PREFIX;
+use crate::client::fsck::KnownLoss;
 use crate::context::attr_of;
 use crate::file::Reader;
 use crate::meta::{expect_reply, unexpected};
@@ -199,13 +200,15 @@ impl<'a> Parts<'a> {
         self.share(part.inode, to, 0..len).await
     }
 
-    /// Checks that every chunk can still be read, because its disks may have been lost since.
+    /// Checks that every chunk can still be read, because it or its disks may have been damaged since.
     async fn probe(&self, inode: InodeId, len: u64) -> Result<()> {
         let reader = Arc::new(Reader::new(
             self.client.clone(),
             inode,
             "the part of an earlier upload".to_owned(),
         )?);
+        let known = Box::pin(KnownLoss::fetch(self.client)).await;
+        Box::pin(known.check_prefix(self.client, &reader, inode, len)).await?;
         let mut at = 0;
         while at < len {
             let extents = self.client.extents(inode, FileOffset(at), len - at).await?;

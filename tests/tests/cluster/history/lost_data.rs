@@ -18,6 +18,24 @@ fn run(sandbox: &Sandbox, user: &str, line: &str) -> Result<(bool, String)> {
     Ok((output.status.success(), printed))
 }
 
+/// Damages the cluster's only chunk, and waits until a deep check has brought that to the status.
+fn rot_only_chunk(sandbox: &Sandbox) -> Result<()> {
+    let replicas = replicas(&sandbox.dev.dir().join("dataserver-1/disk-1"))?;
+    let path = &replicas.values().next().context("no chunk")?.path;
+    File::options()
+        .write(true)
+        .open(path)?
+        .write_all_at(b"rot", 200_000)?;
+
+    ensure!(
+        run(sandbox, "admin", "fsck --deep")?
+            .1
+            .contains("lost file")
+    );
+    let is_reported = || Ok(run(sandbox, "admin", "status")?.1.contains("critical"));
+    wait_until("the loss in the status", is_reported)
+}
+
 #[test]
 fn a_loss_that_a_deep_check_has_found_is_reported_and_never_copied() -> Result<()> {
     let sandbox = Sandbox::start(1)?;
@@ -41,20 +59,7 @@ fn a_loss_that_a_deep_check_has_found_is_reported_and_never_copied() -> Result<(
     ] {
         succeeds("anna", line)?;
     }
-    let replicas = replicas(&sandbox.dev.dir().join("dataserver-1/disk-1"))?;
-    let path = &replicas.values().next().context("no chunk")?.path;
-    File::options()
-        .write(true)
-        .open(path)?
-        .write_all_at(b"rot", 200_000)?;
-
-    ensure!(
-        run(&sandbox, "admin", "fsck --deep")?
-            .1
-            .contains("lost file")
-    );
-    let is_reported = || Ok(run(&sandbox, "admin", "status")?.1.contains("lost"));
-    wait_until("the loss in the status", is_reported)?;
+    rot_only_chunk(&sandbox)?;
     let fails = |line: &str, expected: &str| -> Result<()> {
         let (is_ok, printed) = run(&sandbox, "anna", line)?;
         ensure!(!is_ok && printed.contains(expected), "{line}: {printed}");
@@ -97,5 +102,35 @@ fn a_loss_that_a_deep_check_has_found_is_reported_and_never_copied() -> Result<(
     fails(&restore, "nothing was changed")?;
     succeeds("anna", &format!("rm {plans}/secret"))?;
     fails(&restore, "have lost data")?;
+    sandbox.end()
+}
+
+#[test]
+fn a_sync_replaces_a_lost_file_and_a_restore_goes_past_it() -> Result<()> {
+    let sandbox = Sandbox::start(1)?;
+    fs::create_dir(sandbox.path("tree"))?;
+    fs::write(sandbox.path("tree/large"), vec![7; 4 << 20])?;
+    for number in 0..40 {
+        fs::write(sandbox.path(&format!("tree/small-{number}")), "intact")?;
+    }
+    let succeeds = |line: &str| ok(&mut sandbox.command(line));
+    succeeds("sync tree quarry:///tree")?;
+    succeeds("backup init backups")?;
+    succeeds("backup create /tree backups")?;
+    rot_only_chunk(&sandbox)?;
+    for number in 0..40 {
+        succeeds(&format!("rm /tree/small-{number}"))?;
+    }
+    let (is_ok, printed) = run(&sandbox, "admin", "backup restore backups quarry:///tree")?;
+    ensure!(!is_ok && printed.contains("move it away"), "{printed}");
+    ensure!(
+        succeeds("ls /tree")?
+            .stdout
+            .split(|byte| *byte == b'\n')
+            .count()
+            > 41
+    );
+    succeeds("sync tree quarry:///tree")?;
+    ensure!(succeeds("cat /tree/large")?.stdout == vec![7; 4 << 20]);
     sandbox.end()
 }

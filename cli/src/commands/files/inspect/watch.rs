@@ -87,6 +87,12 @@ impl Watch {
             (self.cursor.clone(), self.existing, self.expire);
         let mut watcher =
             interruptible(async { Ok(client.watch_changes(dir.bytes(), options).await?) }).await?;
+        if let Some(name) = &self.cursor
+            && watcher.is_new()
+            && !self.existing
+        {
+            note!("created cursor '{name}': it reports no earlier changes");
+        }
         if !self.once {
             note!("watching {}", dir.shown());
         }

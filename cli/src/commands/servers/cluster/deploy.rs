@@ -142,7 +142,12 @@ impl Deploy {
         let (servers, others): (Vec<Server>, Vec<Server>) = all.into_iter().partition(is_meant);
         for (host, pending) in pending_by_host(&servers) {
             self.install(host, &pending).map_err(|error| {
-                anyhow!("cannot deploy to {host}: {error:#}; correct that and run the same command again")
+                let dirs = Vec::from_iter(pending.iter().map(|server| server.dir.display().to_string()));
+                anyhow!(
+                    "cannot deploy to {host}: {error:#}; correct that and run the same command again. To give up an added \
+                     machine, delete {}, and run 'quarry metaserver remove' if it has a metaserver",
+                    dirs.join(" and ")
+                )
             })?;
         }
         note!(
@@ -246,14 +251,32 @@ impl Deploy {
                 let host = address.host();
                 self.ssh(host, "true", &mut std::io::empty())
                     .with_context(|| format!("cannot add {host}"))?;
-                let peer = known.iter().find(|server| server.files.name.role == *role);
-                let archives = peer.and_then(|peer| peer.files.setting(ARCHIVE_LOG));
-                settings.extend(archives.map(|value| (ARCHIVE_LOG.to_owned(), value.clone())));
+                if *role == Role::Metaserver && !self.is_archiving(&known)? {
+                    settings.insert(ARCHIVE_LOG.to_owned(), false.into());
+                }
                 additions::enrol(&self.dir, file, *role, address, settings)?;
             }
             known = read_servers(&self.dir)?;
         }
         Ok(known)
+    }
+
+    /// Whether the metaservers archive their log, according to the first whose machine answers.
+    fn is_archiving(&self, known: &[Server]) -> Result<bool> {
+        let is_peer =
+            |server: &&Server| server.files.name.role == Role::Metaserver && server.is_deployed();
+        for peer in known.iter().filter(is_peer) {
+            let config = format!("{STATE}/metaserver/{}", peer.files.config_name());
+            let search = format!(
+                "grep -Eq '^[[:space:]]*{ARCHIVE_LOG}[[:space:]]*=[[:space:]]*false' {config}"
+            );
+            if let Some(code @ (0 | 1)) =
+                self.ssh_exit_code(&peer.host, &search, &mut std::io::empty())?
+            {
+                return Ok(code == 1);
+            }
+        }
+        Ok(true)
     }
 
     /// Creates the directory of the scheduled checkpoints on the added metaservers, any of which may become the leader.

@@ -138,4 +138,12 @@ def a_machine_does_what_its_flags_promise():
     assert not os.path.exists(site / "hidden") and not succeeds("rooted", "mkdir /site/c")
 
 
+def a_rollback_grants_no_other_directory():
+    admin("mkdir -p /site/a /site/b", "put - /site/a/of-a", "put - /site/b/of-b", "snapshot create /site s")
+    admin("mv /site/a /archive", "mv /site/b /site/a")
+    enrol("lab", "/site/a --root")
+    admin("snapshot restore /site --at s --yes", "cat /site/a/of-a /site/b/of-b")
+    assert not succeeds("lab", "cat /site/a/of-a")
+
+
 run(globals())

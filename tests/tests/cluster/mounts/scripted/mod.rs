@@ -101,6 +101,7 @@ scripted! { "machines.py":
     a_machines_token_and_key_can_end
     a_machines_mount_serves_users_and_squashes_root
     a_machine_does_what_its_flags_promise
+    a_rollback_grants_no_other_directory
 }
 
 scripted! { "callers.py": every_caller_gets_the_access_of_the_model }

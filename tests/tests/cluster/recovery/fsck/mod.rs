@@ -278,7 +278,10 @@ fn every_kind_of_problem_is_found_named_and_repaired() -> Result<()> {
     corrupt.corrupt(&cluster, 2)?;
     small.corrupt(&cluster, 0)?;
     (0..3).try_for_each(|replica| lost.corrupt(&cluster, replica))?;
-    let before = chunk_files(&cluster)?;
+    let mut before = chunk_files(&cluster)?;
+    for replica in 0..3 {
+        before.remove(&lost.file(&cluster, replica)?);
+    }
 
     let replica = |kind: &str, file: &Stored, replica: usize| {
         format!("{kind} {} {}", file.chunk, file.disks[replica])
@@ -314,8 +317,8 @@ fn every_kind_of_problem_is_found_named_and_repaired() -> Result<()> {
         "miscounted /counts/file live",
     ];
     assert_eq!(deep.files, lines(affected));
-    // A quarantined replica would show without --deep.
-    assert_eq!(fsck(&cluster, &[])?.problems, shallow);
+    // Only the replicas of the lost chunk were quarantined, so they show without --deep.
+    assert_eq!(fsck(&cluster, &[])?.problems, &shallow | &beyond_repair);
     assert_eq!(
         fsck(&cluster, &["/a/.snapshot/monday"])?.problems,
         lines(&in_a)

@@ -166,7 +166,7 @@ fn advice(options: &FsckOptions, report: &FsckReport) -> Vec<String> {
         advice.push("more counts are wrong than one run lists: repair, and check again".to_owned());
     }
     if report.problems > 0 && !options.repair {
-        advice.push("nothing was changed: add --repair to fix what can be fixed".to_owned());
+        advice.push("nothing was repaired: add --repair to fix what can be fixed".to_owned());
     }
     advice
 }

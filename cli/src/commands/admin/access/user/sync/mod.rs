@@ -69,6 +69,7 @@ impl Import {
             Ok((Plan::new(&registry, &found), found))
         };
         let (mut plan, found) = tokio::task::spawn_blocking(compare).await??;
+        plan.skip_machines(client).await?;
         let access = match &origin {
             Some(origin) => {
                 Box::pin(origin.complete(&mut plan, &client.file().user, self.remove)).await?

@@ -21,6 +21,20 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// Leaves out the new users who have the name of a client machine.
+    pub async fn skip_machines(&mut self, client: &quarry_client::Client) -> anyhow::Result<()> {
+        let machines = match client.machines().await {
+            Err(error) if error.code == quarry_common::Code::NotSupported => return Ok(()),
+            machines => machines?,
+        };
+        let names: HashSet<String> = machines.into_iter().map(|machine| machine.name).collect();
+        for user in self.added.extract_if(.., |user| names.contains(&user.name)) {
+            let reason = format!("user {:?}: a machine has its name", user.name);
+            self.skipped.insert(reason);
+        }
+        Ok(())
+    }
+
     pub fn new(registry: &Registry, found: &Found) -> Plan {
         let (accounts, imported, mut plan) =
             (&registry.accounts, &registry.imported, Plan::default());
