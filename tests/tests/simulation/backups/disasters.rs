@@ -1,6 +1,6 @@
 //! The events of the year that concern the target, the rule and the whole cluster.
 
-use super::{DAY, FILES, LIMIT, RULES, Year, check_files};
+use super::{FILES, LIMIT, RULES, Year, check_files};
 use crate::world::{World, eventually, lock};
 use anyhow::{Context, Result, ensure};
 use quarry_backup::repository::blobs::Blobs;
@@ -10,6 +10,9 @@ use quarry_common::time::Nanos;
 use quarry_simulator::{Crash, Host};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+
+/// The clocks may just have jumped back by two days. Until they catch up, a snapshot's version does not tell its day.
+const DAYS_MIN: i64 = 3;
 
 impl Year {
     pub(super) fn toggle_litter(&mut self) {
@@ -71,7 +74,7 @@ impl Year {
                 objects.insert(name, (bytes.slice(..bytes.len() / 2), modified));
             }
         }
-        let snapshot = self.pass(1).await;
+        let snapshot = self.pass(DAYS_MIN).await;
         self.await_backup(snapshot).await;
         self.history.insert(snapshot, self.tree.clone());
 
@@ -123,8 +126,7 @@ impl Year {
         self.rebuilds += 1;
         self.build("/data", 0).await?;
         self.add_schedule().await?;
-        self.offset += DAY;
-        let snapshot = self.pass(1).await;
+        let snapshot = self.pass(DAYS_MIN).await;
         self.check(snapshot).await?;
         let series = Series::all(readable(&self.repository.backups().await?));
         ensure!(
