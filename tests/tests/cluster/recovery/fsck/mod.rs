@@ -278,10 +278,7 @@ fn every_kind_of_problem_is_found_named_and_repaired() -> Result<()> {
     corrupt.corrupt(&cluster, 2)?;
     small.corrupt(&cluster, 0)?;
     (0..3).try_for_each(|replica| lost.corrupt(&cluster, replica))?;
-    let mut before = chunk_files(&cluster)?;
-    for replica in 0..3 {
-        before.remove(&lost.file(&cluster, replica)?);
-    }
+    let before = chunk_files(&cluster)?;
 
     let replica = |kind: &str, file: &Stored, replica: usize| {
         format!("{kind} {} {}", file.chunk, file.disks[replica])
