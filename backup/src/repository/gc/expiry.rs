@@ -137,9 +137,15 @@ fn governed(schedules: &Schedules, backups: &[Backup]) -> HashSet<BackupId> {
     let origins = backups.iter().filter_map(|(_, one)| one.notes()?.origin);
     let mut rules: HashMap<_, _> = origins.map(|origin| (origin.number, origin.keep)).collect();
     rules.extend(schedules.rules.clone());
+    // One rule has several spellings.
+    let canonical = |rule: &Option<String>| {
+        let text = rule.as_ref()?;
+        Some((text.parse()).map_or_else(|_| text.clone(), |rule: Retention| rule.to_string()))
+    };
     let is_governed = |(_, manifest): &&Backup| match manifest.notes() {
         Some(notes) => notes.origin.is_some_and(|own| {
-            own.number == schedule.number || rules[&own.number] == schedule.keep
+            own.number == schedule.number
+                || canonical(&rules[&own.number]) == canonical(&schedule.keep)
         }),
         // Earlier releases did not record the schedule. Its number is the version at which it was added.
         None => {

@@ -309,13 +309,25 @@ impl Year {
                 at.time().timestamp()
             );
         }
+        // The backups of a former schedule whose last rule was another one are left alone.
+        let origin = |one: &Manifest| one.notes().and_then(|notes| notes.origin);
+        let origins = backups.values().filter_map(origin);
+        let last_rules = BTreeMap::from_iter(origins.map(|one| (one.number, one.keep)));
+        let has_rule = |one: &Manifest| {
+            let last = origin(one).and_then(|one| last_rules[&one.number].as_ref());
+            last.is_none_or(|last| last.parse::<Retention>().is_ok_and(|last| last == rule))
+        };
         for is_whole in [false, true] {
             let counts = |one: &&Manifest| {
-                one.is_whole() == is_whole && one.snapshot.at.time() <= Nanos::now()
+                one.is_whole() == is_whole
+                    && one.snapshot.at.time() <= Nanos::now()
+                    && has_rule(one)
             };
+            let origins = backups.values().filter(counts).map(origin);
+            let origins = Vec::from_iter(origins);
             ensure!(
-                backups.values().filter(counts).count() <= rule.count_max() + self.rebuilds,
-                "backups pile up"
+                origins.len() <= rule.count_max() + self.rebuilds,
+                "backups pile up: {origins:?}"
             );
         }
         Ok(())
