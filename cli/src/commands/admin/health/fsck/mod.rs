@@ -21,7 +21,7 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 /// Check the metadata against the disks
 ///
 /// Finds missing, short, corrupt and misplaced replicas and wrong counts, and names the
-/// affected files. The cluster keeps serving meanwhile. Nothing is changed without
+/// affected files. The cluster keeps serving meanwhile. Nothing is repaired without
 /// --repair, and no file is ever deleted. Needs an admin's client file.
 ///
 /// Exits with 0 only if every disk answered and no problem remains.
