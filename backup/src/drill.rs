@@ -181,7 +181,8 @@ fn compare(
     preserved: Preserved,
 ) -> BoxFuture<'_, Result<BTreeMap<Vec<u8>, String>>> {
     Box::pin(async move {
-        let (mut wrong, mut links) = (BTreeMap::new(), Links::default());
+        let mut wrong = BTreeMap::new();
+        let mut links = Links::default();
         let pair = Pair {
             attr: client.stat_inode(top).await?,
             copy: lstat(&place)?,
@@ -379,10 +380,8 @@ fn other_attributes(attr: &Attr, copy: &Metadata, owners: bool) -> Vec<String> {
 
 /// Lists the extended attributes that are missing, extra or different.
 fn other_xattrs(expected: Xattrs, restored: Xattrs) -> Vec<String> {
-    let (expected, restored): (BTreeSet<_>, BTreeSet<_>) = (
-        expected.into_iter().collect(),
-        restored.into_iter().collect(),
-    );
+    let expected: BTreeSet<_> = expected.into_iter().collect();
+    let restored: BTreeSet<_> = restored.into_iter().collect();
     let differing = expected.symmetric_difference(&restored);
     let names: BTreeSet<&[u8]> = differing.map(|(name, _)| &name[..]).collect();
     let describe = |name| format!("differs in extended attribute {}", escaped(name));

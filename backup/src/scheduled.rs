@@ -44,7 +44,8 @@ pub async fn run(repository: &Arc<Repository>, client: &Client, job: &Job) -> Re
     let manifest = &created.manifest;
     let mut warnings = created.warnings.clone();
     if let Some(first) = manifest.unreadable().next() {
-        let (path, count) = (escaped(&first.path), manifest.unreadable().count());
+        let path = escaped(&first.path);
+        let count = manifest.unreadable().count();
         let text = format!(
             "the last backup omits files that could not be read ({count} in all): {path}: {}",
             first.why

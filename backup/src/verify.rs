@@ -230,7 +230,8 @@ async fn check_all_packs(
     progress.bytes_total.store(total, Ordering::Relaxed);
     progress.walk_done.store(true, Ordering::Relaxed);
     let results = each(0..count, PACKS_AT_ONCE, |number| {
-        let (repository, progress) = (repository.clone(), progress.clone());
+        let repository = repository.clone();
+        let progress = progress.clone();
         let inventory = inventory.clone();
         async move {
             let pack = &inventory.packs[number];

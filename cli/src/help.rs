@@ -98,10 +98,8 @@ pub fn groups(root: &Command) -> impl Iterator<Item = (&'static str, Vec<&Comman
 
 /// Replaces clap's single list of commands with the groups.
 pub fn grouped(root: Command) -> Command {
-    let (header, literal) = (
-        root.get_styles().get_header(),
-        root.get_styles().get_literal(),
-    );
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
     let mut page =
         format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{header}Commands:{header:#}\n");
     for (heading, commands) in groups(&root) {

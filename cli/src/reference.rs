@@ -155,7 +155,8 @@ fn markup_in_help_texts_is_escaped() {
 
 #[test]
 fn the_command_reference_is_current() {
-    let (expected, sources) = (page(), Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
+    let expected = page();
+    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     if std::env::var_os("QUARRY_UPDATE_REFERENCE").is_some_and(|value| value == "1") {
         // The scripts run the tests in a copy of the checkout.
         let checkout = std::env::var_os("QUARRY_CHECKOUT").map_or(sources, PathBuf::from);

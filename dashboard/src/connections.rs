@@ -88,7 +88,8 @@ impl Connections {
 
     /// A client file with a new certificate. It stays in memory.
     pub fn client_file(&self, user: &Principal) -> Result<ClientFile> {
-        let (cluster, now) = (self.authority.cluster(), SystemTime::now());
+        let cluster = self.authority.cluster();
+        let now = SystemTime::now();
         let name = PeerName::user(cluster, &user.name)?;
         let identity = self
             .authority

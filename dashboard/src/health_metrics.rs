@@ -44,7 +44,8 @@ impl HealthMetrics {
         let connections = Connections::new(Arc::new(authority), metaservers);
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().build().map_err(failed)?;
-        let (latest, stop) = (Latest::default(), CancellationToken::new());
+        let latest = Latest::default();
+        let stop = CancellationToken::new();
         let stopped = stop.clone();
         let run = move || {
             runtime.block_on(async {

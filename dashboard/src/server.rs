@@ -74,7 +74,8 @@ pub(crate) struct LoginGate {
 
 impl LinkIssuer for LoginGate {
     fn link(&self, credential: &Credential, is_admin: bool) -> Result<Link> {
-        let (token, user) = (tls::random_token()?, Principal::of(credential, is_admin));
+        let token = tls::random_token()?;
+        let user = Principal::of(credential, is_admin);
         // Browsers do not send the fragment, so neither a proxy's log nor a link preview gets the token.
         let url = format!("{}#login={token}", self.url);
         lock(&self.logins).add_link(token, user, Instant::now());

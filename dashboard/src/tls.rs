@@ -48,7 +48,8 @@ impl CertificateFiles {
     fn load(&self) -> Result<CertifiedKey> {
         let read = |path| read_pem(path, "the dashboard");
         parse(&read(&self.chain)?, &read(&self.key)?).map_err(|why| {
-            let (chain, key) = (self.chain.display(), self.key.display());
+            let chain = self.chain.display();
+            let key = self.key.display();
             let text = format!("cannot use dashboard_cert {chain} with dashboard_key {key}: {why}");
             Error::new(Code::Configuration, text)
         })

@@ -32,14 +32,17 @@ pub async fn answer(node: &Arc<Node>, caller: Caller, wanted: ConvertChunk) -> R
         let text = "only a metaserver may request a conversion";
         return Err(Error::new(Code::WrongRole, text));
     }
-    let (pool, chunk, epoch) = (wanted.pool, wanted.chunk, wanted.epoch);
+    let pool = wanted.pool;
+    let chunk = wanted.chunk;
+    let epoch = wanted.epoch;
     let permit = node.conversions.acquire().await;
     let _permit = permit.map_err(|_| Error::bug("the limit on conversions was closed"))?;
     let map = node.membership.map_of(pool, chunk, epoch).await?;
     let (_, row) = map.locate(pool, chunk)?;
     check_epoch(row, epoch, chunk)?;
     let source = GroupSource::new(node, Arc::clone(&map), pool, chunk)?;
-    let (scheme, members) = (source.scheme(), Vec::from_iter(row.chain()));
+    let scheme = source.scheme();
+    let members = Vec::from_iter(row.chain());
     if members.len() != scheme.fragments() {
         let text = format!("the placement group of chunk {chunk} has too few disks for {scheme}");
         return Err(Error::new(Code::TooFewDisks, text));
@@ -105,11 +108,15 @@ async fn distribute(
     members: &[DiskId],
     fragments: Vec<Fragment>,
 ) -> Result<FragmentReceipt> {
-    let (pool, chunk, epoch) = (wanted.pool, wanted.chunk, wanted.epoch);
+    let pool = wanted.pool;
+    let chunk = wanted.chunk;
+    let epoch = wanted.epoch;
     let fragment_len = scheme.fragment_len(wanted.len);
     let mut storing = JoinSet::new();
     for (index, fragment) in scheme.indexes().zip(fragments) {
-        let (node, disk, crc) = (Arc::clone(node), members[index.position()], fragment.crc);
+        let node = Arc::clone(node);
+        let disk = members[index.position()];
+        let crc = fragment.crc;
         let durable = DurableFragment {
             pool,
             chunk,

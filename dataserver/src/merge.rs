@@ -81,7 +81,8 @@ pub async fn answer(node: &Arc<Node>, caller: Caller, wanted: MergeChunk) -> Res
     let mut writer = node.turns.take(&own, create).await?;
     let capabilities: Arc<[Capability]> = capabilities.into();
     let mut parts = VecDeque::from(parts);
-    let (mut at, mut crc) = (0, Crc::default());
+    let mut at = 0;
+    let mut crc = Crc::default();
     let mut batch = Bytes::new();
     while at < len {
         if batch.is_empty() {
@@ -90,7 +91,8 @@ pub async fn answer(node: &Arc<Node>, caller: Caller, wanted: MergeChunk) -> Res
         let data = batch.split_to(batch.len().min(FRAME_LEN_MAX));
         // Merging is background work, and shares the rate of repair.
         node.pace.take_for(disk, data.len()).await;
-        let (data_len, pieces) = (data.len() as u32, vec![data]);
+        let data_len = data.len() as u32;
+        let pieces = vec![data];
         let crcs = frame::compute_crcs(at, &pieces);
         for (part_len, part) in frame::parts(at, data_len).zip(&crcs) {
             crc = crc.then(*part, part_len as u64);
@@ -261,7 +263,8 @@ pub async fn gather(
         while under_way.len() < READS_AT_ONCE
             && let Some(wanted) = rest.next()
         {
-            let (node, capabilities) = (Arc::clone(node), Arc::clone(capabilities));
+            let node = Arc::clone(node);
+            let capabilities = Arc::clone(capabilities);
             under_way.spawn(async move {
                 let found = read(&node, &wanted, &capabilities).await;
                 (wanted, found)
@@ -272,7 +275,9 @@ pub async fn gather(
             Some(Ok((wanted, found))) => {
                 let found = found?;
                 for Piece { from, len, to } in wanted.pieces {
-                    let (from, to, len) = (from as usize, to as usize, len as usize);
+                    let from = from as usize;
+                    let to = to as usize;
+                    let len = len as usize;
                     data[to..to + len].copy_from_slice(&found[from..from + len]);
                 }
             }

@@ -28,7 +28,8 @@ struct Dataserver(Arc<Node>);
 
 impl Dataserver {
     fn samples(&self) -> Samples {
-        let (node, metrics) = (&self.0, &self.0.metrics);
+        let node = &self.0;
+        let metrics = &self.0.metrics;
         let identity = node.dial.endpoint().identity();
         let mut samples = Samples::default();
         let mut out = samples.series();

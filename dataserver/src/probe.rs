@@ -69,7 +69,8 @@ impl Probes {
         let mut running = lock(&self.running);
         running.retain(|_, probe| probe.outcome.borrow().is_none());
         let start = || {
-            let (probe, (done, outcome)) = (disk.chunk_probe(), watch::channel(None));
+            let probe = disk.chunk_probe();
+            let (done, outcome) = watch::channel(None);
             task::spawn_blocking(move || done.send_replace(Some(probe())));
             Running {
                 began: Instant::now(),
@@ -94,7 +95,8 @@ impl Running {
             )
             .await,
         );
-        let (took, watchdog) = (self.began.elapsed(), disk.watchdog());
+        let took = self.began.elapsed();
+        let watchdog = disk.watchdog();
         let is_working = watchdog.syncs() > self.syncs
             && is_busy(millis(took), watchdog.completed() - self.completed);
         let late = if is_working { ProbeOutcome::Took(took) } else { ProbeOutcome::Stalled };
@@ -125,7 +127,9 @@ pub(crate) async fn answer(node: &Node, caller: Caller, probe: Probe) -> Result<
 }
 
 async fn probe_server(node: &Node, caller: Caller, capability: &Capability) -> ServerProbe {
-    let (began, all, mut disks) = (Instant::now(), node.disks.list(), Vec::new());
+    let began = Instant::now();
+    let all = node.disks.list();
+    let mut disks = Vec::new();
     let running: Vec<Running> = all
         .iter()
         .map(|disk| node.probes.start_or_join(disk))
@@ -210,7 +214,8 @@ async fn send_and_count_losses(peer: &Peer, was_lossy: bool) -> ProbeOutcome {
 
 async fn send_payload(peer: &Peer) -> ProbeOutcome {
     let request = DataRequest::Probe(Probe::Payload(Bytes::from(vec![0; PAYLOAD_LEN])));
-    let (began, before) = (Instant::now(), peer.connection.stats());
+    let began = Instant::now();
+    let before = peer.connection.stats();
     let sent = timeout(LINK_WAIT, call_peer(peer, &request)).await;
     let after = peer.connection.stats();
     match sent {

@@ -343,7 +343,8 @@ impl ClusterSeed {
             );
         }
         values::check_metaservers(self.metaservers.iter().map(|(id, at)| (*id, at.as_str())))?;
-        let (replicas, min_members) = (self.replicas, self.min_members);
+        let replicas = self.replicas;
+        let min_members = self.min_members;
         if !(1..=REPLICAS_MAX).contains(&usize::from(replicas)) {
             return refuse(format!(
                 "replicas = {replicas} is out of range: expected 1 to {REPLICAS_MAX}"

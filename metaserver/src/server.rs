@@ -199,7 +199,8 @@ async fn launch(
     running: &mut Running,
     verifies_all: bool,
 ) -> Result<Option<watch::Receiver<LeaderStatus>>> {
-    let (replica, stop) = (setup.first_replica(), running.stop.clone());
+    let replica = setup.first_replica();
+    let stop = running.stop.clone();
     let kv = replica.open_state(setup, &running.alarm)?;
     // Before the first connection, because the certificate may have expired while the server was off.
     let mut renewer = setup.renewer(endpoint)?;
@@ -328,7 +329,8 @@ pub fn check_identity(
 
 /// Refuses the state of another cluster before changing anything in it.
 fn check_cluster(map: &ClusterMap, identity: &Identity, dir: &Path) -> Result<()> {
-    let (found, own) = (map.topology.cluster, identity.name().cluster);
+    let found = map.topology.cluster;
+    let own = identity.name().cluster;
     if map.epoch == Epoch::ZERO || found == own {
         return Ok(());
     }

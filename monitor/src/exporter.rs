@@ -41,7 +41,8 @@ impl Exporter {
     /// `Configuration` if the address cannot be bound, and `Io` if the thread cannot start.
     pub fn start(address: SocketAddr) -> Result<Exporter> {
         let listener = Listener::bind(address, "metrics")?;
-        let (address, stop) = (listener.local_addr(), CancellationToken::new());
+        let address = listener.local_addr();
+        let stop = CancellationToken::new();
         let serving = listener.serve(router(Nanos::now()), None, Limits::default());
         let serving = stop.clone().run_until_cancelled_owned(serving);
         let mut builder = tokio::runtime::Builder::new_current_thread();

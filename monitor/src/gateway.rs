@@ -71,7 +71,8 @@ struct Published {
 
 impl Source for Published {
     fn collect(&self) -> BoxFuture<'_, Samples> {
-        let (metrics, mut samples) = (&self.metrics, Samples::default());
+        let metrics = &self.metrics;
+        let mut samples = Samples::default();
         let mut out = samples.series();
         metrics.requests.collect(
             &mut out,

@@ -66,7 +66,8 @@ impl Histogram {
     /// at most 60 s, and `None` if the histogram is empty.
     pub fn quantile(&self, q: f64) -> Option<Duration> {
         let rank = q.clamp(0.0, 1.0) * self.count() as f64;
-        let (mut below, mut lower) = (0.0, 0);
+        let mut below = 0.0;
+        let mut lower = 0;
         for (upper, count) in BOUNDS.into_iter().zip(self.counts) {
             let count = count as f64;
             if count > 0.0 && below + count >= rank {

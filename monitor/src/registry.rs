@@ -116,7 +116,8 @@ impl Registry {
         timeout: Duration,
     ) -> Vec<Option<T>> {
         let deadline = Instant::now() + timeout;
-        let (mut answers, mut pending) = (Vec::new(), Vec::new());
+        let mut answers = Vec::new();
+        let mut pending = Vec::new();
         for link in self.links().iter() {
             let (reply, answer) = oneshot::channel();
             match channel(link).try_send(reply) {

@@ -21,7 +21,8 @@ fn block(source: &str) -> String {
     let (marker, rest) = text.split_once(' ').unwrap_or_default();
     match marker {
         "#" | "##" | "###" => {
-            let (level, id) = (marker.len(), rest.to_lowercase());
+            let level = marker.len();
+            let id = rest.to_lowercase();
             format!("<h{level} id=\"{id}\">{rest}</h{level}>")
         }
         "1." => {
@@ -43,7 +44,8 @@ fn block(source: &str) -> String {
 /// Renders code spans, and replaces each link with the path of its page.
 fn inline(source: &str) -> String {
     let escaped = source.replace('&', "&amp;").replace('<', "&lt;");
-    let (mut html, mut rest) = (String::new(), escaped.as_str());
+    let mut html = String::new();
+    let mut rest = escaped.as_str();
     while let Some((before, after)) = rest.split_once("](")
         && let Some((before, label)) = before.rsplit_once('[')
         && let Some((target, after)) = after.split_once(')')

@@ -134,7 +134,8 @@ impl Samples {
     /// # Errors
     /// The encoder rejects a value.
     pub fn encode(self) -> Result<String, fmt::Error> {
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         registry.register_collector(Box::new(self));
         prometheus_text::encode(&mut text, &registry)?;
         Ok(text)

@@ -76,7 +76,8 @@ impl MountState {
     /// # Errors
     /// `ESTALE` if it was deleted, lies outside the mounted directory, or is in a snapshot.
     pub async fn find_by_handle(&self, number: INodeNo, parent: bool) -> FsResult<Attr> {
-        let (inode, root) = (self.inodes.inode(number), self.inodes.root());
+        let inode = self.inodes.inode(number);
+        let root = self.inodes.root();
         if number.0 & MARK != 0 || !self.client.is_within(inode, root).await? {
             return Err(Errno::ESTALE.into());
         }

@@ -54,7 +54,8 @@ impl Metrics {
 
     /// Starts a task that answers scrapes and readiness probes.
     pub fn publish(self: &Arc<Self>, mountpoint: String, client: Client) -> Publication {
-        let (metrics, stop) = (Arc::clone(self), Stop::new());
+        let metrics = Arc::clone(self);
+        let stop = Stop::new();
         let source = Published {
             metrics,
             mountpoint,
@@ -112,7 +113,8 @@ struct Published {
 
 impl Source for Published {
     fn collect(&self) -> BoxFuture<'_, Samples> {
-        let (metrics, mut samples) = (&self.metrics, Samples::default());
+        let metrics = &self.metrics;
+        let mut samples = Samples::default();
         let mut out = samples.series();
         let mut out = out.with("mountpoint", &self.mountpoint);
         metrics.requests.collect(

@@ -57,7 +57,8 @@ impl Lent {
 
     /// Splits off up to `most` bytes from the front.
     fn advance(&mut self, most: usize) -> (*mut u8, usize) {
-        let (start, len) = (self.start, most.min(self.len));
+        let start = self.start;
+        let len = most.min(self.len);
         self.start = start.wrapping_add(len);
         self.len -= len;
         (start, len)

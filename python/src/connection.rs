@@ -207,7 +207,8 @@ impl Connection {
         run(py, async move {
             let client = client.for_path(&source).await?;
             let attr = client.stat(&source).await?;
-            let (keep, transfer) = (Keep::Permissions { mask: umask }, transfer(true));
+            let keep = Keep::Permissions { mask: umask };
+            let transfer = transfer(true);
             let copy = quarry_client::copy_file(
                 &client,
                 &source,
@@ -226,7 +227,8 @@ impl Connection {
         let client = self.client.get()?;
         run(py, async move {
             let client = client.for_path(&path).await?;
-            let (local, transfer) = (local_path(local), transfer(true));
+            let local = local_path(local);
+            let transfer = transfer(true);
             Box::pin(quarry_client::get_file(&client, &path, &local, &transfer)).await
         })
     }
@@ -240,7 +242,8 @@ impl Connection {
     ) -> PyResult<()> {
         let client = self.client.get()?;
         run(py, async move {
-            let (local, transfer) = (local_path(local), transfer(replace));
+            let local = local_path(local);
+            let transfer = transfer(replace);
             let put = quarry_client::put_file(&client, &local, &path, &transfer);
             Box::pin(put).await.map(drop)
         })
@@ -321,7 +324,8 @@ impl Connection {
         existing: bool,
         expire: Option<String>,
     ) -> PyResult<Watcher> {
-        let (client, mut options) = (self.client.get()?, WatchOptions::default());
+        let client = self.client.get()?;
+        let mut options = WatchOptions::default();
         let lifetime = expire.map(|text| timeout_option("expire", Some(text), Duration::ZERO));
         (options.cursor, options.existing, options.lifetime) =
             (cursor, existing, lifetime.transpose()?);

@@ -50,7 +50,8 @@ impl Run {
             return Ok(());
         }
         // At most as much is read ahead as the run has read, so a random read fetches nothing extra.
-        let (wanted, earned) = (target.remaining() as u64, self.position - self.start);
+        let wanted = target.remaining() as u64;
+        let earned = self.position - self.start;
         if self.end - self.position < wanted.max(earned / 2) {
             self.end = self.position.saturating_add(wanted.max(earned));
             self.pieces.extend_to(self.end);

@@ -228,7 +228,9 @@ impl Jobs {
     /// # Errors
     /// Store and cluster errors.
     pub async fn store(&self, path: &[u8], found: Found) -> Result<Option<Entry>> {
-        let (name, attr, old) = (found.name.clone(), &found.attr, found.old.clone());
+        let name = found.name.clone();
+        let attr = &found.attr;
+        let old = found.old.clone();
         if attr.kind != FileKind::Directory {
             self.progress.files.fetch_add(1, Ordering::Relaxed);
         }

@@ -142,7 +142,8 @@ impl Source {
         let Some(older) = older.filter(|older| older.at <= self.snapshot.at) else {
             return Ok(None);
         };
-        let (mut all, mut after) = (HashSet::new(), None);
+        let mut all = HashSet::new();
+        let mut after = None;
         loop {
             match present.touched(older, Some(&self.snapshot), after).await {
                 Ok((touched, next)) => {

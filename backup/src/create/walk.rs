@@ -130,7 +130,8 @@ impl Walk {
                 let Some(folder) = self.folders.get(&number) else {
                     return;
                 };
-                let (path, attr) = (folder.path.clone(), folder.found.attr.clone());
+                let path = folder.path.clone();
+                let attr = folder.found.attr.clone();
                 let versions = folder.found.versions().filter_map(contents).collect();
                 let has_old = folder.found.old.is_some();
                 self.running.spawn(async move {
@@ -176,7 +177,8 @@ impl Walk {
         folder.entries.reserve(listed.entries.len());
         // The extra count keeps the directory open until all entries are queued.
         folder.pending = 1 + listed.entries.len();
-        let (above, has_same_path) = (folder.path.clone(), folder.has_same_path);
+        let above = folder.path.clone();
+        let has_same_path = folder.has_same_path;
         // Reversed, so that the stack yields them in order.
         for found in listed.entries.into_iter().rev() {
             let path = [&above[..], b"/", &found.name].concat();

@@ -117,7 +117,8 @@ fn records() {
         }],
         has_all_xattrs: true,
     };
-    let (head, cluster) = (HEAD.replace(' ', ""), "01".repeat(16));
+    let head = HEAD.replace(' ', "");
+    let cluster = "01".repeat(16);
     let golden = [
         "02", &cluster, "022f64", "09", "0173", "02", "04", &head, "03", "06", "01", "0178",
         "0179", "01",

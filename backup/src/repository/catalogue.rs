@@ -235,7 +235,8 @@ async fn check_pack(repository: &Arc<Repository>, mut pack: Pack) -> Result<Pack
 /// Checks the blobs one by one. A disk that fails to read the whole pack may still read most of them.
 async fn check_blobs(repository: &Repository, pack: &Pack) -> Result<Damage> {
     let name = format!("{PACKS}/{}", pack.id);
-    let (mut bad, mut at) = (HashSet::new(), HEAD_LEN);
+    let mut bad = HashSet::new();
+    let mut at = HEAD_LEN;
     for slot in &pack.slots {
         let range = at..at + u64::from(slot.stored_len);
         at = range.end;
@@ -292,7 +293,8 @@ pub async fn write_lost(repository: &Repository, lost: &[BlobId]) -> Result<()> 
 pub(super) async fn marks(
     repository: &Repository,
 ) -> Result<(HashMap<PackId, HashSet<BlobId>>, Vec<BlobId>)> {
-    let (mut marks, mut lost) = (HashMap::new(), Vec::new());
+    let mut marks = HashMap::new();
+    let mut lost = Vec::new();
     for object in repository.store.list(DAMAGED).await? {
         let name = format!("{DAMAGED}/{}", object.name);
         let blobs: Vec<BlobId> = match repository.read(&name, DAMAGED_VERSION).await {

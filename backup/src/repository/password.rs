@@ -61,7 +61,8 @@ async fn claim(store: &dyn Store, old: &Configuration) -> Result<Vec<String>> {
         process::this(),
         rand::random::<u128>()
     ));
-    let (hash, mut names) = (blake3::hash(old.to_text().as_bytes()).to_hex(), Vec::new());
+    let hash = blake3::hash(old.to_text().as_bytes()).to_hex();
+    let mut names = Vec::new();
     loop {
         let name = format!("{RUNNING}/password-{}-{}", &hash[..16], names.len());
         names.push(name.clone());

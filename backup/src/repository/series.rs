@@ -42,7 +42,8 @@ impl Series {
         let mut paths: Vec<Series> = paths.into_values().map(Series).collect();
         paths.sort_by(|one, other| by_age(other.newest(), one.newest()));
         let directory = |(_, manifest): &Backup| (manifest.cluster, manifest.root.inode);
-        let (mut all, mut places) = (Vec::<Series>::new(), HashMap::new());
+        let mut all = Vec::<Series>::new();
+        let mut places = HashMap::new();
         for path in paths {
             let later = places.get(&directory(path.newest())).copied();
             let later = later.filter(|at: &usize| all[*at].continues(&path));
@@ -78,7 +79,8 @@ impl Series {
     /// Whether this series began at the path of `earlier`, and after its end, as after a restore into a new cluster or a
     /// failover. Two clusters that are both in use have interleaved backups, and a series each.
     fn inherits(&self, earlier: &Series) -> bool {
-        let (first, last) = (&self.0[0], earlier.newest());
+        let first = &self.0[0];
+        let last = earlier.newest();
         first.1.path == last.1.path && by_age(last, first).is_lt()
     }
 

@@ -88,7 +88,8 @@ impl Stream {
         let turn = self.writer.turns.clone().acquire_owned().await;
         let turn =
             turn.map_err(|error| Error::bug("the blob semaphore is closed").with_source(error))?;
-        let (writer, kind) = (self.writer.clone(), self.kind);
+        let writer = self.writer.clone();
+        let kind = self.kind;
         let stored = task::spawn(async move {
             let _turn = turn;
             writer.store(kind, bytes).await

@@ -382,7 +382,8 @@ impl Destination for Cluster {
         if let Some(there) = self.there(parent, entry).await? {
             return self.adopt(there, entry, blobs, contents).await;
         }
-        let (wanted, preserved) = (wanted(entry), Options::new(true));
+        let wanted = wanted(entry);
+        let preserved = Options::new(true);
         let (mode, xattrs) = self.settler.initial(parent.inode, &wanted, preserved);
         let options = PublishOptions {
             mode: mode.into(),
@@ -415,7 +416,8 @@ impl Destination for Cluster {
     }
 
     async fn other(&self, parent: &Folder, entry: &Entry) -> Result<()> {
-        let (client, name) = (&self.client, &entry.name);
+        let client = &self.client;
+        let name = &entry.name;
         let there = self.there(parent, entry).await?;
         let made = match (there, &entry.node) {
             (Some(there), _) => Ok(there),

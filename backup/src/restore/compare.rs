@@ -88,7 +88,8 @@ pub async fn read_start(source: impl Source, len: usize) -> Result<Vec<u8>> {
 
 /// Returns an offset at or after which two sources differ, or `None` if they are equal.
 pub async fn first_difference(mut one: impl Source, other: impl Source) -> Result<Option<u64>> {
-    let (mut other, mut at) = (Cursor::new(other), 0);
+    let mut other = Cursor::new(other);
+    let mut at = 0;
     while let Some(piece) = one.next().await? {
         let len = len_of(&piece);
         if !other.continues_with(piece).await? {

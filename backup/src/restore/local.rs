@@ -128,7 +128,8 @@ impl Disk {
         let Some(there) = self.existing(parent, entry)? else {
             return Ok(None);
         };
-        let (path, (kind, what)) = (place(parent, entry)?, local::kind_of(&there));
+        let path = place(parent, entry)?;
+        let (kind, what) = local::kind_of(&there);
         let is_same = match &entry.node {
             Node::File { len, .. } => there.len() == *len,
             Node::Symlink(target) => {
@@ -373,7 +374,8 @@ impl Destination for Disk {
         parent: &PathBuf,
         entry: &Entry,
     ) -> Result<()> {
-        let (first, path) = (folder.join(local::local_name(name)?), place(parent, entry)?);
+        let first = folder.join(local::local_name(name)?);
+        let path = place(parent, entry)?;
         if let Some(there) = self.existing(parent, entry)? {
             let inode = |meta: &Metadata| (meta.dev(), meta.ino());
             return match first.symlink_metadata() {

@@ -140,7 +140,8 @@ impl Cloud {
             operation.await
         };
         let probe = || async {
-            let (remote, path) = (self.remote(), self.path("any"));
+            let remote = self.remote();
+            let path = self.path("any");
             match remote.head(&path).await {
                 Ok(_) => true,
                 Err(error) => !Failure::of(&error, Operation::Read).is_transient(),

@@ -149,7 +149,8 @@ impl Cluster {
         if rights(made) == wanted {
             return Ok(());
         }
-        let (uid, gid) = (Some(Uid(model.uid)), Some(Gid(model.gid)));
+        let uid = Some(Uid(model.uid));
+        let gid = Some(Gid(model.gid));
         for (uid, gid) in [(uid, gid), (None, gid), (None, None)] {
             let set = SetAttr {
                 uid,

@@ -46,7 +46,8 @@ impl Directory {
         what: &'static str,
         work: impl FnOnce(&Path, &Path) -> io::Result<T> + Send + 'static,
     ) -> Pending<'a, T> {
-        let (root, path) = (self.0.clone(), self.0.join(name));
+        let root = self.0.clone();
+        let path = self.0.join(name);
         Box::pin(async move {
             let done = task::spawn_blocking(move || {
                 work(&root, &path).map_err(|error| failed(&path, what, error))

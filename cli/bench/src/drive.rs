@@ -96,7 +96,8 @@ impl Meter {
         let next = Arc::new(AtomicU64::new(0));
         let mut running = JoinSet::new();
         for caller in 0..callers {
-            let (next, operation) = (next.clone(), operation.clone());
+            let next = next.clone();
+            let operation = operation.clone();
             running.spawn(async move {
                 let mut latencies = Latencies::new();
                 loop {

@@ -96,7 +96,8 @@ fn labelled(text: &str, label: &str) -> Option<u64> {
 /// Parses /proc/net/snmp, which has a line of names and a line of values for each protocol.
 fn ipv4_datagrams(snmp: &str) -> Option<u64> {
     let mut lines = snmp.lines().filter(|line| line.starts_with("Udp:"));
-    let (names, values) = (lines.next()?, lines.next()?);
+    let names = lines.next()?;
+    let values = lines.next()?;
     let mut counters = names.split_whitespace().zip(values.split_whitespace());
     let (_, value) = counters.find(|(name, _)| *name == "OutDatagrams")?;
     value.parse().ok()

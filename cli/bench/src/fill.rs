@@ -170,7 +170,8 @@ impl Tree {
     }
 
     async fn write(self, number: u64) -> Result<()> {
-        let (path, options) = (self.path(number), PublishOptions::default());
+        let path = self.path(number);
+        let options = PublishOptions::default();
         self.client
             .publish(&path, &self.contents[..], options)
             .await?;

@@ -258,7 +258,8 @@ fn round_trips() -> Result<f64> {
         socket.set_read_timeout(Some(Duration::from_secs(1)))?;
         Ok(socket)
     };
-    let (here, there) = (socket()?, socket()?);
+    let here = socket()?;
+    let there = socket()?;
     here.connect(there.local_addr()?)?;
     there.connect(here.local_addr()?)?;
     // An empty datagram stops the thread.

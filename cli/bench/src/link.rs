@@ -103,7 +103,8 @@ async fn measure(identity: &Identity, address: String, len: u64) -> Result<Repor
         )
     })?;
     let operation = move |_, _| {
-        let (connector, address) = (connector.clone(), address.clone());
+        let connector = connector.clone();
+        let address = address.clone();
         async move {
             let received = receive(&connector, &address, len).await;
             received.with_context(|| format!("cannot receive from {address}"))

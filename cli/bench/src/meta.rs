@@ -90,8 +90,10 @@ impl Meta {
         let work = Work::Operations(count);
         let name = |word: &str| format!("{word}, {}", callers.text());
         let clients = round.clients.clone();
-        let (create, stat) = (round.clone(), round.clone());
-        let (rename, remove) = (round.clone(), round);
+        let create = round.clone();
+        let stat = round.clone();
+        let rename = round.clone();
+        let remove = round;
         let figures = vec![
             bed.meter
                 .drive(

@@ -35,7 +35,8 @@ impl Rename {
     /// # Errors
     /// Cluster errors.
     pub(crate) async fn run(&self, bed: &Bed<'_>) -> Result<Report> {
-        let (client, start) = (bed.client, join(&bed.dir, b"start"));
+        let client = bed.client;
+        let start = join(&bed.dir, b"start");
         let mut from = client
             .mkdir_in_shard(&start, 0o700, ShardId::FIRST)
             .await?
@@ -45,7 +46,8 @@ impl Rename {
                 .create_in(from, &name_of(number), 0o600, true)
                 .await?;
         }
-        let (mut figures, mut notes) = (Vec::new(), vec![bed.meter.note()]);
+        let mut figures = Vec::new();
+        let mut notes = vec![bed.meter.note()];
         for (name, shard) in MOVES {
             let path = join(&bed.dir, format!("shard-{shard}").as_bytes());
             let to = match client.mkdir_in_shard(&path, 0o700, shard).await {
@@ -59,7 +61,8 @@ impl Rename {
             };
             let client = client.clone();
             let rename = move |_, number| {
-                let (client, name) = (client.clone(), name_of(number));
+                let client = client.clone();
+                let name = name_of(number);
                 async move {
                     let renamed =
                         client.rename_in((from, &name), (to, &name), RenameMode::NoReplace);

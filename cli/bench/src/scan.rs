@@ -47,9 +47,12 @@ impl Scan {
         let paths = Arc::new(RemotePath::parse_all(&self.paths)?);
         let count = paths.len() as u64;
         let total = Arc::new(AtomicU64::new(0));
-        let (client, sum) = (reader.clone(), total.clone());
+        let client = reader.clone();
+        let sum = total.clone();
         let read = move |_, number: u64| {
-            let (client, paths, sum) = (client.clone(), paths.clone(), sum.clone());
+            let client = client.clone();
+            let paths = paths.clone();
+            let sum = sum.clone();
             async move {
                 let path = &paths[number as usize];
                 let len = client

@@ -46,7 +46,8 @@ impl Small {
         rand::Rng::fill(&mut rand::rng(), data.as_mut_slice());
         let data = Arc::new(data);
         let path = {
-            let (dir, directories) = (Arc::new(bed.dir.clone()), u64::from(callers.count()));
+            let dir = Arc::new(bed.dir.clone());
+            let directories = u64::from(callers.count());
             move |number: u64| {
                 join(
                     &dir,
@@ -56,10 +57,12 @@ impl Small {
         };
         let amount = (callers.count(), self.files);
         let work = Work::Operations(self.files);
-        let (writers, path_of) = (clients.clone(), path.clone());
+        let writers = clients.clone();
+        let path_of = path.clone();
         let write = move |caller, number| {
             let client = writers.of(caller).clone();
-            let (data, path) = (data.clone(), path_of(number));
+            let data = data.clone();
+            let path = path_of(number);
             async move {
                 client
                     .publish(&path, data.as_slice(), PublishOptions::default())
@@ -71,9 +74,11 @@ impl Small {
             .meter
             .drive("write", amount, work, Some(limits.syncs), write)
             .await?;
-        let (readers, size) = (clients.clone(), self.size);
+        let readers = clients.clone();
+        let size = self.size;
         let read = move |caller, number| {
-            let (client, path) = (readers.of(caller).clone(), path(number));
+            let client = readers.of(caller).clone();
+            let path = path(number);
             async move {
                 let len = client
                     .read_to(&path, &mut tokio::io::sink(), None, None)

@@ -137,14 +137,17 @@ impl Stream {
         let mut pattern = vec![0; PATTERN_LEN];
         rand::Rng::fill(&mut rand::rng(), pattern.as_mut_slice());
         let pattern = Bytes::from(pattern);
-        let (client, dir) = (bed.client.clone(), Arc::new(bed.dir.clone()));
+        let client = bed.client.clone();
+        let dir = Arc::new(bed.dir.clone());
         let lens: Arc<Vec<u64>> = Arc::new(
             (0..self.files())
                 .map(|number| self.len_of(number))
                 .collect(),
         );
         let operation = move |_, number: u64| {
-            let (client, dir, pattern) = (client.clone(), dir.clone(), pattern.clone());
+            let client = client.clone();
+            let dir = dir.clone();
+            let pattern = pattern.clone();
             let len = lens[number as usize];
             async move {
                 let path = join(&dir, format!("f{number}").as_bytes());
@@ -177,14 +180,16 @@ impl Stream {
         name: &str,
         best: Option<f64>,
     ) -> Result<Figure> {
-        let (client, dir) = (client.clone(), Arc::new(bed.dir.clone()));
+        let client = client.clone();
+        let dir = Arc::new(bed.dir.clone());
         let lens: Arc<Vec<u64>> = Arc::new(
             (0..self.files())
                 .map(|number| self.len_of(number))
                 .collect(),
         );
         let operation = move |_, number: u64| {
-            let (client, dir) = (client.clone(), dir.clone());
+            let client = client.clone();
+            let dir = dir.clone();
             let len = lens[number as usize];
             async move {
                 let path = join(&dir, format!("f{number}").as_bytes());

@@ -48,7 +48,8 @@ impl ManPages {
 fn pages() -> Result<BTreeMap<String, String>> {
     let mut root = with_variables(Arguments::command()).disable_help_subcommand(true);
     root.build();
-    let (mut pages, mut pending) = (BTreeMap::new(), vec![&root]);
+    let mut pages = BTreeMap::new();
+    let mut pending = vec![&root];
     while let Some(command) = pending.pop() {
         pending.extend(
             command
@@ -82,7 +83,8 @@ fn with_variables(command: Command) -> Command {
 
 /// Keeps indented lines, which are examples and tables, from being filled like prose.
 fn keep_layout(roff: &str) -> String {
-    let (mut page, mut is_verbatim) = (String::new(), false);
+    let mut page = String::new();
+    let mut is_verbatim = false;
     for line in roff.lines() {
         if line.starts_with(' ') != is_verbatim {
             is_verbatim = !is_verbatim;

@@ -13,7 +13,9 @@ use quarry_common::wire::meta::FileKind;
 /// A request fails, or the links form a loop.
 pub async fn canonical(client: &Client, path: &[u8]) -> Result<Vec<u8>> {
     let reversed = |path: &[u8]| names(path).rev().map(<[u8]>::to_vec).collect::<Vec<_>>();
-    let (mut resolved, mut waiting, mut links_left) = (b"/".to_vec(), reversed(path), SYMLINKS_MAX);
+    let mut resolved = b"/".to_vec();
+    let mut waiting = reversed(path);
+    let mut links_left = SYMLINKS_MAX;
     while let Some(name) = waiting.pop() {
         if name == b".." {
             let slash = resolved.iter().rposition(|byte| *byte == b'/');

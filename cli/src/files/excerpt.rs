@@ -54,7 +54,8 @@ pub fn operands(
     typed: &[OsString],
 ) -> Result<(Unit, Count, Vec<RemotePath>)> {
     let plain = |number| Count { sign: None, number };
-    let (mut lines, mut paths) = (lines.unwrap_or(plain(10)), Vec::new());
+    let mut lines = lines.unwrap_or(plain(10));
+    let mut paths = Vec::new();
     for word in typed {
         match word
             .to_str()
@@ -105,7 +106,8 @@ impl Contents {
         if unit == Unit::Bytes || number == 0 {
             return Ok(number.min(size));
         }
-        let (mut start, mut window) = (0, FIRST_WINDOW);
+        let mut start = 0;
+        let mut window = FIRST_WINDOW;
         while start < size {
             let end = start.saturating_add(window).min(size);
             let (found, after) = self.newlines(start..end, number).await?;
@@ -127,7 +129,8 @@ impl Contents {
             return Ok(size.saturating_sub(number));
         }
         // A newline in the last byte does not start another line.
-        let (mut end, mut window) = (size.saturating_sub(1), FIRST_WINDOW);
+        let mut end = size.saturating_sub(1);
+        let mut window = FIRST_WINDOW;
         while end > 0 {
             let start = end.saturating_sub(window);
             let (found, _) = self.newlines(start..end, u64::MAX).await?;
@@ -141,7 +144,8 @@ impl Contents {
 
     /// Counts up to `limit` newlines, skipping holes. Also returns the offset at which it stopped.
     async fn newlines(&self, range: Range<u64>, limit: u64) -> Result<(u64, u64)> {
-        let (mut found, mut offset) = (0, range.start);
+        let mut found = 0;
+        let mut offset = range.start;
         let mut pieces = self.pieces(range);
         while let Some(piece) = pieces.next().await? {
             match piece {

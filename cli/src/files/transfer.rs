@@ -168,7 +168,8 @@ impl TransferReporter {
             .with_resumed(extras.is_resumed)
             .with_rate_limit(extras.rate_limit);
         if extras.verbose {
-            let (events, is_json) = (events.clone(), context.json);
+            let events = events.clone();
+            let is_json = context.json;
             transfer = transfer.with_entry_listener(move |from, to| events.list(from, to, is_json));
         }
         if extras.several_sources {

@@ -41,7 +41,8 @@ impl Operand {
         {
             let file = client_file_of(&rest[..slash])?;
             if !file.exists() {
-                let (file, rest) = (file.display(), escaped(rest));
+                let file = file.display();
+                let rest = escaped(rest);
                 let text = format!(
                     "quarry://{rest}: there is no client file {file}: create it, or write quarry:///{rest} for a path in this cluster"
                 );

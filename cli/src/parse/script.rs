@@ -105,7 +105,8 @@ impl Command {
                 escaped(&typed)
             )
         })?;
-        let (mut flags, mut operands) = (String::new(), Vec::new());
+        let mut flags = String::new();
+        let mut operands = Vec::new();
         while let Some(word) = words.next() {
             match word.as_slice() {
                 b"--" => operands.extend(&mut words),

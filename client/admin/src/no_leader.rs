@@ -50,7 +50,8 @@ pub fn require_quorum<'a, T: 'a>(
 /// Completes once the metaservers cannot elect a leader, or cannot be probed.
 pub fn quorum_lost(file: &ClientFile) -> LocalFuture<'_, anyhow::Error> {
     Box::pin(async move {
-        let (mut had_obstacle, mut was_cut_off) = (false, None);
+        let mut had_obstacle = false;
+        let mut was_cut_off = None;
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
             let diagnosis = match Diagnosis::of(file).await {

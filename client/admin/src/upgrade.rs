@@ -65,7 +65,8 @@ impl Progress {
     /// Derives the progress from the versions of the servers.
     pub fn of(servers: &Servers) -> Progress {
         let upgrade = upgrade::Upgrade::of(servers).to_at_least(FeatureLevel::LATEST);
-        let (pending, blockers) = (upgrade.is_pending(), upgrade.blockers(&[]));
+        let pending = upgrade.is_pending();
+        let blockers = upgrade.blockers(&[]);
         Progress {
             feature_level: servers.level,
             target_level: upgrade.target(),
@@ -80,7 +81,8 @@ impl Progress {
 
     /// The state, a table of the servers, and the remaining steps.
     pub fn text(&self) -> String {
-        let (level, target) = (self.feature_level, self.target_level);
+        let level = self.feature_level;
+        let target = self.target_level;
         let mut table = Table::new(&["server", "address", "version", "newest level"], &[]);
         for server in &self.servers {
             table.row(server.row());

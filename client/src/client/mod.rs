@@ -158,7 +158,8 @@ impl Client {
     }
 
     async fn fetch_map(&self, coverage: Coverage, epoch: Option<Epoch>) -> Result<Arc<ClusterMap>> {
-        let (shared, deadline) = (&self.context.shared, self.context.meta_deadline());
+        let shared = &self.context.shared;
+        let deadline = self.context.meta_deadline();
         let fetched = shared
             .data
             .map

@@ -276,7 +276,8 @@ impl Client {
         path: &'a [u8],
         name: &[u8],
     ) -> Result<Vec<(&'a [u8], Vec<Snapshot>)>> {
-        let (mut levels, mut dir) = (Vec::new(), Some(path));
+        let mut levels = Vec::new();
+        let mut dir = Some(path);
         while let Some(at) = dir {
             let all = match self.snapshots(at).await {
                 // The path is not a directory in the live tree.

@@ -132,10 +132,12 @@ pub(super) fn window_of(offset: u64) -> u64 {
 
 /// Returns the file ranges in a chunk that holds the bytes `stored` of a writer, each with its offset in that chunk.
 fn ranges_in_chunk(ranges: &[Range<u64>], stored: Range<u64>) -> Vec<(Range<u64>, u32)> {
-    let (mut found, mut at) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut at = 0;
     for range in ranges {
         let next = at + (range.end - range.start);
-        let (from, to) = (stored.start.max(at), stored.end.min(next));
+        let from = stored.start.max(at);
+        let to = stored.end.min(next);
         if from < to {
             let start = range.start + (from - at);
             found.push((start..start + (to - from), (from - stored.start) as u32));

@@ -152,7 +152,8 @@ impl DataLink {
                     }
                     failed.push((disk, error));
                 };
-                let (turn, asked) = (turn.take(), source.disk);
+                let turn = turn.take();
+                let asked = source.disk;
                 let attempt = async {
                     let (disk, answer) = self
                         .race(
@@ -380,11 +381,13 @@ impl DataLink {
         stall_timeout: Duration,
     ) -> Result<Answer> {
         let have_len = total(have);
-        let (offset, len) = (range.offset + have_len, range.len - have_len);
+        let offset = range.offset + have_len;
+        let len = range.len - have_len;
         // Whole blocks are transferred, so the range may grow by one block at each end.
         let small = len.saturating_add(2 * BLOCK_LEN as u32) <= SMALL_READ_LEN_MAX;
         if source.here {
-            let (transport, from) = (&*self.transport, (source.disk, &source.peer));
+            let transport = &*self.transport;
+            let from = (source.disk, &source.peer);
             let file = self
                 .same_host
                 .file(transport, range, from, (small, stall_timeout));

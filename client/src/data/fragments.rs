@@ -50,7 +50,8 @@ impl DataLink {
         let begun = Instant::now();
         let deadline = begun + self.deadline;
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
-        let (mut round, mut bad_rounds) = (0, 0);
+        let mut round = 0;
+        let mut bad_rounds = 0;
         loop {
             let error = match self.read_fragments(range, scheme, round, missing).await {
                 Ok(blocks) => return Ok(join(blocks)),
@@ -103,10 +104,8 @@ impl DataLink {
         let trailer = match self.trailers.get(range) {
             Some(trailer) => trailer,
             None => {
-                let (committed, first) = (
-                    (range.chunk_len, range.chunk_crc),
-                    scheme.fragment_at(range.offset),
-                );
+                let committed = (range.chunk_len, range.chunk_crc);
+                let first = scheme.fragment_at(range.offset);
                 let trailer =
                     Arc::new(erasure::read_trailer(&source, scheme, Some(committed), first).await?);
                 self.trailers.insert(range, Arc::clone(&trailer));
@@ -194,7 +193,8 @@ impl GroupSource<'_> {
         offset: u32,
         len: u32,
     ) -> Result<Fetched> {
-        let (transport, peer) = (&self.link.transport, peer_of(self.map, disk)?);
+        let transport = &self.link.transport;
+        let peer = peer_of(self.map, disk)?;
         let read = ReadChunk {
             disk,
             pool: self.range.pool,
@@ -203,7 +203,8 @@ impl GroupSource<'_> {
             offset,
             len,
         };
-        let (asked_at, timeout) = (Instant::now(), stall_timeout_in(self.round));
+        let asked_at = Instant::now();
+        let timeout = stall_timeout_in(self.round);
         if len > SMALL_FETCH_LEN_MAX {
             let opened =
                 tokio::time::timeout(timeout, transport.read_fragment(&peer, read, index)).await;

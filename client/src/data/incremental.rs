@@ -100,7 +100,8 @@ impl IncrementalWriter {
         self.step_len = 0;
         let held = std::mem::take(&mut self.held);
         let mut assembler = self.assembler.split_off(expects_more);
-        let (offsets, now) = (held.iter().map(|write| write.offset), Instant::now());
+        let offsets = held.iter().map(|write| write.offset);
+        let now = Instant::now();
         let is_hot = self.recent.record(offsets, now);
         if self.link.staging.is_allowed(now) && (is_hot || self.stages_for_distance(&held, now)) {
             assembler.stage_writes();

@@ -382,10 +382,8 @@ impl DataLink {
         capacity: Option<u32>,
         deadline: Instant,
     ) -> Result<Target> {
-        let (small, is_long) = (
-            capacity.is_none(),
-            capacity >= Some(STRIPE_LEN_MIN as u32 / 2),
-        );
+        let small = capacity.is_none();
+        let is_long = capacity >= Some(STRIPE_LEN_MIN as u32 / 2);
         let mut map = self.map.get();
         let pool = self.written_pool(&map).ok_or_else(|| {
             let text = "the cluster has no pool yet: start its dataservers";
@@ -457,7 +455,8 @@ impl DataLink {
         if !self.transport.chooses_heads() {
             return Ok(0);
         }
-        let (mut ring, mut costs) = (Vec::new(), Vec::new());
+        let mut ring = Vec::new();
+        let mut costs = Vec::new();
         for (at, disk) in members.iter().enumerate() {
             // The last member sends nothing, so it should be the one that sends most already.
             let last = members[(at + members.len() - 1) % members.len()];
@@ -488,7 +487,8 @@ impl DataLink {
 
     /// Lists the disks that recently reported being full, for a message.
     pub fn full_disks(&self) -> String {
-        let (map, now) = (self.map.get(), Instant::now());
+        let map = self.map.get();
+        let now = Instant::now();
         let disks = map.topology.disks.keys();
         let full = disks.filter(|disk| self.path_cost(&map, **disk, now).is_full);
         let mut named: Vec<String> = full.map(|disk| format!("disk {disk}")).collect();

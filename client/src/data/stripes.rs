@@ -112,7 +112,8 @@ impl Stripes {
         let Some(in_flight) = &self.0 else {
             return;
         };
-        let (pipelines, mut count) = (pipelines(link).unwrap_or(1), in_flight.subscribe());
+        let pipelines = pipelines(link).unwrap_or(1);
+        let mut count = in_flight.subscribe();
         while *count.borrow_and_update() >= width(pipelines, link.write_queue.rates())
             && count.changed().await.is_ok()
         {}

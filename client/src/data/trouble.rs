@@ -66,7 +66,8 @@ impl SharedLink {
     /// Reports trouble with these disks in the background, unless such a report has just been sent. The reply also
     /// announces a new map.
     pub(super) fn report(self: &Arc<Self>, trouble: Trouble, disks: Vec<DiskId>) {
-        let (link, now) = (Arc::clone(self), Instant::now());
+        let link = Arc::clone(self);
+        let now = Instant::now();
         if !lock(&self.reports).is_due(trouble, None, now) {
             return;
         }
@@ -186,7 +187,9 @@ impl DataLink {
         target: &Target,
         progress: impl Fn() -> Option<u64>,
     ) -> Error {
-        let (began, mut last, mut checks) = (Instant::now(), progress(), 0);
+        let began = Instant::now();
+        let mut last = progress();
+        let mut checks = 0;
         loop {
             sleep(CHECK_EVERY).await;
             let before = std::mem::replace(&mut last, progress());

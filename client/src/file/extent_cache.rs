@@ -108,7 +108,8 @@ impl ExtentCache {
 
     /// Adds a window that was requested after `invalidations`, unless it is outdated.
     pub fn insert(&mut self, window: Arc<Window>, invalidations: u64) {
-        let (version, range) = (window.data_version, window.range());
+        let version = window.data_version;
+        let range = window.range();
         self.handle_seen(version);
         let count = window.weight() as u64;
         let extent_len = range.end.saturating_sub(range.start) / count;

@@ -54,7 +54,8 @@ impl Gather {
         }
         let chunk = |range: &ChunkRange| (range.pool, range.chunk, range.chunk_len);
         ranges.sort_unstable_by_key(|(_, range)| (chunk(range), range.offset));
-        let (mut spans, mut span_of) = (Vec::<Span>::new(), vec![0; segments.len()]);
+        let mut spans = Vec::<Span>::new();
+        let mut span_of = vec![0; segments.len()];
         for (index, range) in ranges {
             let end = range.offset.saturating_add(range.len);
             match spans.last_mut() {
@@ -86,7 +87,9 @@ impl Gather {
     /// Takes the segments at the start of `len` bytes at `offset`, up to a hole and as far as they fit whole in
     /// `len_max` bytes. Returns `None` if there are fewer than two.
     pub fn consecutive(window: &Window, offset: u64, len: u64, len_max: u64) -> Option<Gather> {
-        let (mut segments, mut chunks, mut taken) = (Vec::new(), Vec::new(), 0);
+        let mut segments = Vec::new();
+        let mut chunks = Vec::new();
+        let mut taken = 0;
         while segments.len() < SEGMENTS_MAX
             && chunks.len() < CHUNKS_MAX
             && let Some(segment) = window.at(offset + taken, len - taken)

@@ -46,7 +46,8 @@ struct Unit {
 
 impl Unit {
     fn start(reader: Arc<Reader>, offset: u64) -> Arc<Unit> {
-        let ((sender, data), ticket) = (watch::channel(None), Ticket::next());
+        let (sender, data) = watch::channel(None);
+        let ticket = Ticket::next();
         // After a failure, each request reads its own range and gets its own error.
         let loading =
             task::spawn(
@@ -72,7 +73,8 @@ impl Unit {
 }
 
 async fn load(reader: &Reader, mut offset: u64, ticket: Ticket) -> Option<Loaded> {
-    let (end, mut ranges) = (offset + UNIT_LEN, Vec::new());
+    let end = offset + UNIT_LEN;
+    let mut ranges = Vec::new();
     while offset < end && ranges.len() < SEGMENTS_MAX {
         let window = reader.window(offset, end - offset).await.ok()?;
         let Some(segment) = window.at(offset, end - offset) else {
@@ -258,7 +260,8 @@ async fn assemble(
     units: &[Arc<Unit>],
     range: Range<u64>,
 ) -> Result<Option<Bytes>> {
-    let (mut at, mut pieces) = (range.start, Vec::new());
+    let mut at = range.start;
+    let mut pieces = Vec::new();
     while at < range.end
         && let Some((segment, _)) = reader
             .locate(at, (range.end - at).min(UNIT_LEN - at % UNIT_LEN))

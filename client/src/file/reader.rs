@@ -296,8 +296,11 @@ impl Reader {
 
     /// Reads a range of the file that starts with the segment `next`. If a chunk is gone, follows the current extents.
     async fn load_range(&self, range: Range<u64>, mut next: Option<Segment>) -> Result<Vec<Bytes>> {
-        let (mut offset, end, mut pieces) = (range.start, range.end, Vec::new());
-        let (mut refusals, mut moves) = (Refusals::new(), 0);
+        let mut offset = range.start;
+        let end = range.end;
+        let mut pieces = Vec::new();
+        let mut refusals = Refusals::new();
+        let mut moves = 0;
         while let Some(segment) = next.take().filter(|_| moves < MOVES_MAX) {
             let len = segment.span();
             match segment {

@@ -174,7 +174,8 @@ impl SequentialReader {
                     .map_err(|error| Error::bug("a read-ahead task failed").with_source(error))??,
             };
             self.in_flight_len -= cost;
-            let (budget, now) = (&self.reader.context.shared.budget, Instant::now());
+            let budget = &self.reader.context.shared.budget;
+            let now = Instant::now();
             self.window
                 .handle_consumed(cost, now - asked_at, now, budget);
             match loaded {

@@ -69,7 +69,8 @@ impl Stride {
 
     /// Returns the stride after `read`, if that continues it.
     fn then(&self, read: &Range<u64>) -> Option<Stride> {
-        let (steps, error) = (i128::from(self.steps + 1), fixed(self.unit - 1));
+        let steps = i128::from(self.steps + 1);
+        let error = fixed(self.unit - 1);
         let distance = fixed(read.start) - fixed(self.first.start);
         let step_min = self.step_min.max((distance - error) / steps);
         let step_max = self.step_max.min((distance + error) / steps);

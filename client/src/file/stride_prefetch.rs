@@ -74,7 +74,9 @@ async fn load(reader: Arc<Reader>, ranges: Vec<Range<u64>>) -> Result<Vec<Record
     let mut shapes = Vec::new();
     for Range { start, end } in ranges {
         let mut window = reader.window(start, end - start).await?;
-        let (version, before, mut at) = (window.data_version, segments.len(), start);
+        let version = window.data_version;
+        let before = segments.len();
+        let mut at = start;
         while segments.len() < SEGMENTS_MAX
             && let Some(segment) = window.at(at, end - at)
         {

@@ -102,7 +102,8 @@ impl AccessTimes {
         changed_at: Option<Nanos>,
         act_as: &Option<Arc<Caller>>,
     ) -> bool {
-        let (now, atime) = (Nanos::now(), Nanos(times.atime.load(Ordering::Relaxed)));
+        let now = Nanos::now();
+        let atime = Nanos(times.atime.load(Ordering::Relaxed));
         let changed_at = changed_at.map_or(times.changed_at, |at| at.max(times.changed_at));
         let counts = read_counts(atime, changed_at, now);
         if counts {

@@ -56,7 +56,8 @@ pub(crate) async fn maintain(meta: Arc<MetaLink>, handler: Arc<dyn InvalidationH
     loop {
         cache.evicted.clear();
         until(cache, |phase| phase != Phase::Suspended).await;
-        let (peer, begun) = (meta.leader(), Instant::now());
+        let peer = meta.leader();
+        let begun = Instant::now();
         // The leader stops waiting for this client once the stream is closed, so it outlives the caches.
         let mut stream = None;
         let ended = tokio::select! {

@@ -234,7 +234,8 @@ impl MetaLink {
     ) -> BoxFuture<'a, Result<MetaReply>> {
         Box::pin(async move {
             let mut policy = RetryPolicy::new(Instant::now(), deadline);
-            let (mut backoff, mut overload_backoff) = (BACKOFF, OVERLOAD_BACKOFF);
+            let mut backoff = BACKOFF;
+            let mut overload_backoff = OVERLOAD_BACKOFF;
             let mut first = Some(body());
             // A mutation has taken its share before its request number.
             let reader = credentials
@@ -479,7 +480,8 @@ impl MetaLink {
         // Requests that wait for this lock learn the result through the tracker.
         let _probing = self.probing.lock().await;
         let mut probes = JoinSet::new();
-        let (mut pending, began) = (BTreeSet::new(), Instant::now());
+        let mut pending = BTreeSet::new();
+        let began = Instant::now();
         let mut due = tokio::time::interval(PROBE_INTERVAL);
         due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {

@@ -213,7 +213,8 @@ async fn fetch_pages(
     has_diffs: bool,
     deadline: Instant,
 ) -> Result<Vec<MapDiff>> {
-    let (mut pages, mut next) = (Vec::new(), Some(first));
+    let mut pages = Vec::new();
+    let mut next = Some(first);
     while let Some(query) = next {
         let page = match meta
             .call(None, MetaBody::map(&query, has_diffs), deadline)

@@ -114,7 +114,8 @@ impl Diagnosis {
                 }
             };
             servers.into_iter().for_each(|peer| ask(&mut probes, peer));
-            let (mut found, mut obstacle) = (Vec::new(), None);
+            let mut found = Vec::new();
+            let mut obstacle = None;
             let mut newest = Members::default();
             while let Some(answer) = probes.join_next().await {
                 // A panic ends the process.
@@ -233,7 +234,8 @@ async fn ask(transport: &dyn Transport, peer: Peer) -> ProbeReply {
         Ok(Ok(MetaReply::Admin(AdminReply::Members(members)))) => members,
         Ok(_) | Err(_) => Members::default(),
     };
-    let (mut leader, mut obstacle) = (None, None);
+    let mut leader = None;
+    let mut obstacle = None;
     let says = match leads {
         Err(error) => Role::Nothing(error),
         Ok(Ok(_)) => Role::Leads,

@@ -107,7 +107,8 @@ impl Ends {
         }
         let found = End::find(target, &settings.target, true).await;
         let mut target = found.map_err(|error| error.context("the target"))?;
-        let (id, dir) = (source.site.mirror_id(&target.site), target.site.dir);
+        let id = source.site.mirror_id(&target.site);
+        let dir = target.site.dir;
         for other in &target.targets {
             let Mirror { here, peer, .. } = other;
             if other.id() != id

@@ -155,7 +155,8 @@ async fn top(source: &Side, target: &Side) -> Result<Pair> {
 impl Comparer {
     async fn walk(self: &Arc<Self>, top: Pair) -> Result<Comparison> {
         let mut comparison = Comparison::default();
-        let (mut names, mut unlisted) = (vec![(top, None)], Vec::new());
+        let mut names = vec![(top, None)];
+        let mut unlisted = Vec::new();
         loop {
             for one in each(names, |(pair, above)| self.clone().name(pair, above)).await? {
                 comparison.entries += 1;
@@ -264,7 +265,8 @@ async fn xattrs(client: &Client, attr: &Attr) -> Result<BTreeMap<Vec<u8>, Vec<u8
 /// Checks that the inodes of both ends correspond one to one. A hard link cannot join two shards of the target, so each
 /// of them may have its own copy.
 fn compare_links(all: &mut [Compared]) {
-    let (mut copies, mut originals) = (HashMap::new(), HashMap::<InodeId, InodeId>::new());
+    let mut copies = HashMap::new();
+    let mut originals = HashMap::<InodeId, InodeId>::new();
     for Compared { pair, finding, .. } in all {
         let (Some(source), Some(target)) = (&pair.source, &pair.target) else {
             continue;

@@ -26,10 +26,8 @@ pub fn promote<'a>(
     resume_schedules: bool,
 ) -> BoxFuture<'a, Result<Option<Snapshot>>> {
     Box::pin(async move {
-        let (dir, all) = (
-            client.directory(path).await?,
-            record::list(client).await?.all,
-        );
+        let dir = client.directory(path).await?;
+        let all = record::list(client).await?.all;
         let found = all
             .iter()
             .find(|mirror| mirror.here.dir == dir && mirror.target.is_some());

@@ -31,7 +31,8 @@ where
     /// The client is not an admin's; cluster errors.
     pub async fn read(client: &Client, name: &str) -> Result<Self> {
         let prefix = format!("{name}/").into_bytes();
-        let (mut entries, mut from) = (BTreeMap::new(), Vec::new());
+        let mut entries = BTreeMap::new();
+        let mut from = Vec::new();
         let is_supported = loop {
             let prefix = prefix.clone();
             let reply = match client.admin(AdminOp::PeerNotes { prefix, from }).await {
@@ -71,7 +72,8 @@ where
             changes.push((stored(key), None));
         }
         while !changes.is_empty() {
-            let (mut page, mut len) = (Vec::new(), 0);
+            let mut page = Vec::new();
+            let mut len = 0;
             while len < NOTES_PAGE_LEN
                 && let Some(change) = changes.pop()
             {

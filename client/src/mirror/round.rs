@@ -39,7 +39,9 @@ impl Settings {
         peer: &Site,
         now: Nanos,
     ) -> Mirror {
-        let (here, peer, max_lag) = (here.clone(), peer.clone(), self.max_lag);
+        let here = here.clone();
+        let peer = peer.clone();
+        let max_lag = self.max_lag;
         match old {
             Some(old) => Mirror {
                 here,
@@ -236,14 +238,13 @@ impl Runner {
         work: &Work,
         transfer: &Arc<Transfer>,
     ) -> Result<()> {
-        let (
-            Work {
-                round, base, next, ..
-            },
-            id,
-            dir,
-        ) = (work, writer.id, writer.dir);
-        let (source, keep) = (&ends.source.client, self.settings.keep);
+        let Work {
+            round, base, next, ..
+        } = work;
+        let id = writer.id;
+        let dir = writer.dir;
+        let source = &ends.source.client;
+        let keep = self.settings.keep;
         snapshots::hold(source, next).await?;
         let copy = match named(&ends.target.snapshots, &next.name) {
             Some(copy) => copy.clone(),
@@ -312,13 +313,12 @@ async fn interrupted(ends: &Ends, state: &Target) -> Result<Option<Work>> {
     let Some(round) = state.round.clone() else {
         return Ok(None);
     };
-    let (theirs, ours) = (
-        &ends.source.snapshots,
-        ends.target
-            .client
-            .snapshots_of(ends.target.site.dir)
-            .await?,
-    );
+    let theirs = &ends.source.snapshots;
+    let ours = ends
+        .target
+        .client
+        .snapshots_of(ends.target.site.dir)
+        .await?;
     let find = |all: &[Snapshot], at| all.iter().find(|snapshot| snapshot.at == at).cloned();
     let base = round.base.and_then(|(source, target)| {
         Some(Base {

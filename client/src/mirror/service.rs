@@ -120,7 +120,8 @@ impl Turn<'_> {
 
     /// Waits while a round by hand has the mirror. Fails if another service has it.
     async fn wait(&self) -> Result<()> {
-        let (mut serial, mut since) = (None, Instant::now());
+        let mut serial = None;
+        let mut since = Instant::now();
         while let Some(mirror) = self.record().await?
             && let Some(other) = runner_of(&mirror).filter(|other| *other != self.runner)
         {
@@ -194,10 +195,8 @@ impl Runner {
                 if self.has_run {
                     turn.wait().await?;
                 }
-                let (synced, own) = (
-                    turn.record().await?.and_then(|old| old.synced),
-                    Some(self.number),
-                );
+                let synced = turn.record().await?.and_then(|old| old.synced);
+                let own = Some(self.number);
                 let done = self.registered_round(source, &turn, transfer, own).await;
                 let may_be_fenced =
                     |error: &Error| matches!(error.code, Code::Configuration | Code::ReadOnly);
@@ -258,7 +257,8 @@ impl Runner {
     #[inline(never)]
     pub fn record_outage<'a>(&'a self, target: &'a Client, is_final: bool) -> BoxFuture<'a, ()> {
         let recorded = async move {
-            let (turn, max_lag) = (self.turn(target), self.settings.max_lag);
+            let turn = self.turn(target);
+            let max_lag = self.settings.max_lag;
             match turn.record().await? {
                 Some(_) if self.has_run && is_final => turn.pass(self.number, NO_RUNNER).await,
                 Some(old) if old.max_lag > max_lag && old.peer.path == self.settings.source => {

@@ -82,7 +82,8 @@ async fn as_admin(client: &Client, end: &str) -> Result<Client> {
 async fn find(source: &Client, target: &Client, path: &[u8]) -> Result<Mirror> {
     let dir = target.directory(path).await?;
     let mut all = record::list(target).await?.all.into_iter();
-    let (path, cluster) = (shown(path), source.file().cluster);
+    let path = shown(path);
+    let cluster = source.file().cluster;
     match all.find(|mirror| mirror.here.dir == dir && mirror.target.is_some()) {
         Some(mirror) if mirror.peer.cluster == cluster => Ok(mirror),
         Some(Mirror { peer, .. }) => refuse(format!(
@@ -113,10 +114,8 @@ struct Verifier {
 impl Verifier {
     async fn compare(&self, base: &Base, deep: bool) -> Result<Verification> {
         let depth = if deep { Depth::Bytes } else { Depth::Metadata };
-        let (source, target) = (
-            side(&self.source, &base.source),
-            side(&self.target, &base.target),
-        );
+        let source = side(&self.source, &base.source);
+        let target = side(&self.target, &base.target);
         let comparison = compare(&source, &target, depth, None).await?;
         let mut findings: Vec<_> = comparison
             .notable
@@ -140,7 +139,8 @@ impl Verifier {
 
     /// Holds the newest common snapshot at both ends. Returns it with the name of the hold.
     async fn hold_common(&self) -> Result<(Base, String)> {
-        let (Mirror { here, peer, .. }, id) = (&self.mirror, self.mirror.id());
+        let Mirror { here, peer, .. } = &self.mirror;
+        let id = self.mirror.id();
         for _ in 0..ATTEMPTS {
             let theirs = match complete_snapshots(&self.source, peer.dir, id).await {
                 Err(error) if error.code == Code::Stale => break,

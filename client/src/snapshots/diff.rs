@@ -94,7 +94,8 @@ async fn share_contents((was, old): (&Client, &Attr), (is, new): (&Client, &Attr
 
 /// Returns the locations of a file's data. They are equal for copies that share chunks.
 async fn places(client: &Client, file: &Attr) -> Result<Vec<(FileOffset, u64, Place)>> {
-    let (mut places, mut at) = (Vec::new(), FileOffset(0));
+    let mut places = Vec::new();
+    let mut at = FileOffset(0);
     loop {
         let rest = file.size.saturating_sub(at.0);
         let some = client.extents(file.inode, at, rest).await?;
@@ -166,7 +167,9 @@ impl Client {
         older: &Snapshot,
         newer: Option<&Snapshot>,
     ) -> Result<(BTreeSet<InodeId>, BTreeSet<Name>)> {
-        let (mut inodes, mut names, mut after) = (BTreeSet::new(), BTreeSet::new(), None);
+        let mut inodes = BTreeSet::new();
+        let mut names = BTreeSet::new();
+        let mut after = None;
         loop {
             let (touched, next) = self.touched(older, newer, after).await?;
             for one in touched {
@@ -411,7 +414,8 @@ impl Comparison {
         });
         let replaced: Vec<_> = replaced.collect();
         let same = each(replaced, |(key, old, new)| {
-            let (was, is) = (self.old.client.clone(), self.new.client.clone());
+            let was = self.old.client.clone();
+            let is = self.new.client.clone();
             async move {
                 let is_copy = is_copy((&was, &old), (&is, &new)).await?;
                 Ok(is_copy.then_some(key))
@@ -485,7 +489,8 @@ impl Comparison {
             .filter(|(old, new)| new.has_xattrs && old.ctime != new.ctime)
             .collect();
         let with_others = each(unsure, |(old, new)| {
-            let (was, is) = (self.old.client.clone(), self.new.client.clone());
+            let was = self.old.client.clone();
+            let is = self.new.client.clone();
             async move {
                 let differ = has_other_xattrs((&was, &old), (&is, &new)).await?;
                 Ok(differ.then_some((old, new)))

@@ -69,7 +69,8 @@ impl Client {
     /// Removes the schedule behind a gap, even if its directory is gone.
     #[doc(hidden)]
     pub async fn remove_schedule_of(&self, gap: &Gap) -> Result<()> {
-        let ((dir, number), change) = (gap.schedule, ScheduleChange::Remove);
+        let (dir, number) = gap.schedule;
+        let change = ScheduleChange::Remove;
         self.mutate(Op::ChangeSchedule {
             dir,
             number,

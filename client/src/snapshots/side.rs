@@ -30,7 +30,8 @@ impl Side {
         let some = inodes.chunks(PATHS_AT_ONCE).map(<[InodeId]>::to_vec);
         let some: Vec<Vec<InodeId>> = some.collect();
         let found = each(some, |some| {
-            let (client, dir) = (self.client.clone(), self.dir);
+            let client = self.client.clone();
+            let dir = self.dir;
             async move {
                 let paths = match client.paths(dir, &some).await {
                     // The paths are too long for one reply.
@@ -138,7 +139,8 @@ where
     R: Send + 'static,
     F: Future<Output = Result<R>> + Send + 'static,
 {
-    let (mut running, mut done) = (JoinSet::new(), Vec::new());
+    let mut running = JoinSet::new();
+    let mut done = Vec::new();
     let mut things = things.into_iter();
     loop {
         while running.len() < AT_ONCE

@@ -49,7 +49,8 @@ pub(super) async fn compare(
     tops: [Option<Attr>; 2],
     selects: fn(&[Option<Attr>; 2]) -> bool,
 ) -> Result<Vec<Difference>> {
-    let (mut found, mut level) = (Vec::new(), vec![(Vec::new(), tops)]);
+    let mut found = Vec::new();
+    let mut level = vec![(Vec::new(), tops)];
     while !level.is_empty() {
         let compared = each(std::mem::take(&mut level), |pair| {
             compare_one(views.clone(), pair, selects)
@@ -96,7 +97,8 @@ async fn compare_one(
         [Some(_), None] => Some(Change::Deleted),
         [None, new] => new.as_ref().map(|_| Change::Created),
     };
-    let ([old, new], path) = (attrs, if path.is_empty() { b".".to_vec() } else { path });
+    let [old, new] = attrs;
+    let path = if path.is_empty() { b".".to_vec() } else { path };
     Ok((
         change.map(|change| Difference {
             path,

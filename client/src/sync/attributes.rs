@@ -129,7 +129,8 @@ impl Jobs {
         before: &Attr,
         change: Change,
     ) -> Result<Outcome> {
-        let (side, path) = (&self.trees.target, target.place.local());
+        let side = &self.trees.target;
+        let path = target.place.local();
         let Plan {
             steps, mut result, ..
         } = compare(&change, Stage::Complete);
@@ -172,10 +173,8 @@ impl Jobs {
     /// The mode of a new directory in the cluster while it is filled.
     pub fn directory_mode(&self, pair: &Pair) -> u16 {
         let initial = |Node { attr, .. }: &Node| {
-            let (wanted, options) = (
-                Metadata::new(attr, Vec::new()),
-                self.rules.options(attr, attr),
-            );
+            let wanted = Metadata::new(attr, Vec::new());
+            let options = self.rules.options(attr, attr);
             self.transfer
                 .settler
                 .initial(pair.place.parent, &wanted, options)

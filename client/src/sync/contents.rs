@@ -108,7 +108,8 @@ impl Source for Stream<'_> {
 }
 
 async fn same_bytes(mut one: impl Source, mut other: impl Source) -> Result<bool> {
-    let (mut left, mut right) = (Piece::Zeros(0), Piece::Zeros(0));
+    let mut left = Piece::Zeros(0);
+    let mut right = Piece::Zeros(0);
     loop {
         let has_more = (
             refill(&mut left, &mut one).await?,

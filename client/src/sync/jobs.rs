@@ -156,7 +156,9 @@ impl Jobs {
             Some(_) => SyncAction::Replace,
             None => SyncAction::Create,
         };
-        let (attr, place, transfer) = (&source.attr, &pair.place, &self.transfer);
+        let attr = &source.attr;
+        let place = &pair.place;
+        let transfer = &self.transfer;
         let len = if attr.kind == FileKind::File { attr.size } else { 0 };
         if self.options.dry_run {
             return Ok(Outcome::Changed(action, len));
@@ -242,7 +244,8 @@ impl Jobs {
         if self.options.dry_run && first_was_copied {
             return linked;
         }
-        let (side, target) = (&self.trees.target, pair.target.as_ref());
+        let side = &self.trees.target;
+        let target = pair.target.as_ref();
         let first = side.stat(first).await?;
         if target.is_some_and(|target| target.id() == first.id()) {
             return Ok(Outcome::Unchanged);

@@ -88,7 +88,8 @@ impl Links {
         };
         let previous = match was_copied {
             Some(was_copied) => {
-                let (place, names_left) = (pair.place.clone(), source.attr.links - 1);
+                let place = pair.place.clone();
+                let names_left = source.attr.links - 1;
                 self.sources.insert(
                     key,
                     First::Done {

@@ -165,10 +165,8 @@ impl Trees {
             ),
         )?;
         let parent = target.map(|node| node.attr.inode).unwrap_or_default();
-        let (mut sources, mut targets) = (
-            sources.into_iter().peekable(),
-            targets.into_iter().peekable(),
-        );
+        let mut sources = sources.into_iter().peekable();
+        let mut targets = targets.into_iter().peekable();
         let mut listed = Listed::default();
         loop {
             let heads = [sources.peek(), targets.peek()].into_iter().flatten();

@@ -136,7 +136,8 @@ impl Schedule<'_> {
                     self.is_cut_short = true
                 }
                 Step::Entry((directory, pair)) => {
-                    let (label, path) = (pair.label().clone(), pair.path.clone());
+                    let label = pair.label().clone();
+                    let path = pair.path.clone();
                     match Box::pin(self.visit(directory, pair)).await {
                         Ok(Some(entries)) => walk.enter(entries),
                         Ok(None) => {}
@@ -450,7 +451,8 @@ impl Schedule<'_> {
             let mut ops = Vec::with_capacity(batch.len());
             for pair in batch.iter() {
                 let mode = jobs.directory_mode(pair);
-                let (parent, name) = (pair.place.parent, pair.place.name.clone());
+                let parent = pair.place.parent;
+                let name = pair.place.name.clone();
                 ops.push(Op::Mkdir {
                     parent,
                     name,
@@ -705,7 +707,8 @@ fn similar_names(pairs: &[Pair]) -> HashMap<String, Vec<(Vec<u8>, bool)>> {
 
 /// Orders the entries of the second pass. A directory that a file replaces becomes a deletion and a later copy.
 fn deletions_first(pairs: Vec<Pair>) -> Vec<Pair> {
-    let (mut deletions, mut others) = (Vec::new(), Vec::new());
+    let mut deletions = Vec::new();
+    let mut others = Vec::new();
     for mut pair in pairs {
         if pair.source.is_none() {
             deletions.push(pair);

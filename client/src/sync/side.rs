@@ -159,7 +159,8 @@ impl Side {
             })?;
         };
         let top = WalkEntry::top(&directory.place.path, directory.attr.clone());
-        let (mut entries, mut nodes) = (WalkDir::with_detail(client, top, detail), Vec::new());
+        let mut entries = WalkDir::with_detail(client, top, detail);
+        let mut nodes = Vec::new();
         while let Some(entry) = entries.next_detailed().await? {
             let (entry, content) = entry?;
             local::local_name(&entry.name)?;

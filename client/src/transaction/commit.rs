@@ -230,7 +230,9 @@ impl Plan {
                 while running.len() < UPLOADS_AT_ONCE
                     && let Some(file) = waiting.next()
                 {
-                    let (pending, step, path) = (pending.clone(), file.step, file.path.clone());
+                    let pending = pending.clone();
+                    let step = file.step;
+                    let path = file.path.clone();
                     let contents = file.take()?;
                     running.spawn(async move { (step, pending.add(&path, contents).await) });
                 }

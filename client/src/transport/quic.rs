@@ -262,7 +262,8 @@ impl Transport for Quic {
         read: ReadChunk,
         index: FragmentIndex,
     ) -> Pending<'_, ReadStream> {
-        let (to, fragment) = (to.clone(), Some(index));
+        let to = to.clone();
+        let fragment = Some(index);
         Box::pin(async move {
             let peer = self.peer(Role::Dataserver, &to).await?;
             self.reads

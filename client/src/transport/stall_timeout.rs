@@ -38,7 +38,8 @@ pub(crate) async fn with_stall_timeout_up_to<T>(
     awaited: impl Future<Output = T>,
 ) -> Option<T> {
     tokio::pin!(awaited);
-    let (begun, first) = (Instant::now(), moved());
+    let begun = Instant::now();
+    let first = moved();
     let mut last = first;
     loop {
         if let Ok(done) = timeout(stall_timeout, &mut awaited).await {

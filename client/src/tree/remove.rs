@@ -114,7 +114,8 @@ impl Client {
         Box::pin(async move {
             let found = self.resolve(path, false).await?;
             let attr = found.attr.ok_or_else(|| not_found(path))?;
-            let (parent, name) = (found.parent.inode, found.name);
+            let parent = found.parent.inode;
+            let name = found.name;
             if attr.kind != FileKind::Directory {
                 self.unlink(path).await?;
                 return Ok(1);
@@ -237,7 +238,9 @@ impl Client {
         below: &mut Vec<PendingDir>,
         failed: &mut (dyn FnMut(Error) + Send),
     ) -> Result<(u64, bool)> {
-        let (mut removed, mut all, mut names) = (0, true, Vec::new());
+        let mut removed = 0;
+        let mut all = true;
+        let mut names = Vec::new();
         let mut entries = self.list(dir.inode, false);
         loop {
             let entry = match entries.next().await {
@@ -318,7 +321,8 @@ impl Client {
             Err(error) if is_refusal(&error) => {}
             Err(error) => return Err(error),
         }
-        let (mut removed, mut all) = (0, true);
+        let mut removed = 0;
+        let mut all = true;
         for name in &names {
             match self.mutate(unlink(name)).await {
                 Ok(_) => removed += 1,

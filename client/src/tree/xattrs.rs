@@ -80,7 +80,8 @@ fn select(
     get: impl Fn(&OsStr) -> io::Result<Option<Vec<u8>>>,
     is_wanted: impl Fn(&[u8]) -> bool,
 ) -> io::Result<(Xattrs, Vec<Mismatch>)> {
-    let (mut xattrs, mut left_out) = (Vec::new(), Vec::new());
+    let mut xattrs = Vec::new();
+    let mut left_out = Vec::new();
     let names = match names {
         Err(error) if is_unsupported(&error) => return Ok((xattrs, left_out)),
         names => names?,

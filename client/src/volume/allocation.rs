@@ -18,7 +18,8 @@ pub(super) fn describe(
     limit: usize,
 ) -> Vec<VolumeExtent> {
     data.sort_unstable_by_key(|range| range.start);
-    let (mut extents, mut at) = (Vec::<VolumeExtent>::new(), within.start);
+    let mut extents = Vec::<VolumeExtent>::new();
+    let mut at = within.start;
     let mut extend_to = |end: u64, is_data: bool| {
         let len = end.min(within.end).saturating_sub(at);
         at += len;

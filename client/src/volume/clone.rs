@@ -114,7 +114,8 @@ impl Client {
     /// Clones all of `from` into `to`. Returns false as soon as the result would mix two versions of `from`.
     async fn share_chunks(&self, from: InodeId, to: InodeId) -> Result<bool> {
         let before = self.current_attr(from).await?;
-        let (mut at, mut step) = (0, before.size);
+        let mut at = 0;
+        let mut step = before.size;
         while at < before.size {
             let wanted = step.min(before.size - at);
             let len = self.copy_range((from, at), (to, at), wanted).await?;

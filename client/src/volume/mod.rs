@@ -244,7 +244,8 @@ impl Volume {
     }
 
     fn range(&self, offset: u64, len: u64) -> Result<Range<u64>> {
-        let (name, size) = (&self.0.name, self.0.size);
+        let name = &self.0.name;
+        let size = self.0.size;
         match offset.checked_add(len) {
             Some(end) if end <= size => Ok(offset..end),
             _ => {

@@ -31,10 +31,8 @@ pub(super) async fn between(
             // Unchanged entries appear or disappear.
             let (top, path) = common_directory(&found, &was, &is).await?;
             found.retain(|one| one.path == path && one.change == Change::Modified);
-            let (old, new) = (
-                entries(&was, top, &path).await?,
-                entries(&is, top, &path).await?,
-            );
+            let old = entries(&was, top, &path).await?;
+            let new = entries(&is, top, &path).await?;
             found.extend(compare(old, new));
         }
     }
@@ -79,7 +77,8 @@ async fn common_directory(
             .iter()
             .flat_map(|one| one.from.iter().chain([&one.path]))
     };
-    let (mut dir, mut path) = (is.dir, &[][..]);
+    let mut dir = is.dir;
+    let mut path = &[][..];
     let first = paths().next().map_or(&[][..], Vec::as_slice);
     for deeper in order::prefixes(first).filter(|prefix| !prefix.is_empty()) {
         if !paths().all(|path| order::is_within(path, deeper)) {

@@ -181,7 +181,8 @@ impl Client {
     /// # Errors
     /// `NotFound`, `NotDirectory`, `AccessDenied`, `NotPermitted`.
     pub async fn forget_cursor(&self, path: &[u8], name: &str, owner: Option<Uid>) -> Result<bool> {
-        let (dir, own) = (self.directory(path).await?, self.own_uid().await?);
+        let dir = self.directory(path).await?;
+        let own = self.own_uid().await?;
         let uid = owner.unwrap_or(own);
         if uid != own || name.contains(MACHINE_SEPARATOR) {
             return self.drop_positions(dir, uid, name).await;
@@ -231,7 +232,8 @@ impl Client {
     /// # Errors
     /// `NotFound`, `NotDirectory`, `AccessDenied`.
     pub async fn cursors(&self, path: &[u8]) -> Result<Vec<Cursor>> {
-        let (client, top) = (self.clone(), self.directory(path).await?);
+        let client = self.clone();
+        let top = self.directory(path).await?;
         let dirs = self.settled(top).await?.into_iter().map(|one| one.dir);
         let mut found = BTreeMap::new();
         for (inode, below) in (Side { client, dir: top }).paths(dirs.collect()).await? {
@@ -243,7 +245,8 @@ impl Client {
             for Position { name, snapshot } in positions {
                 let expires_at = name.expires_at(snapshot.at);
                 let key = (dir.clone(), name.uid, name.name.clone());
-                let (dir, position) = (dir.clone(), snapshot.taken_at());
+                let dir = dir.clone();
+                let position = snapshot.taken_at();
                 let mut parts = name.name.splitn(2, MACHINE_SEPARATOR).map(str::to_owned);
                 let first = Cursor {
                     dir,

@@ -96,7 +96,8 @@ impl Client {
                 let text = "the lifetime of a cursor must be between 1 second and 30 days";
                 return Err(Error::new(Code::Invalid, text));
             }
-            let (dir, uid) = (self.directory(path).await?, self.own_uid().await?);
+            let dir = self.directory(path).await?;
+            let uid = self.own_uid().await?;
             let name = self.stored_name(&name).await?;
             if !name.starts_with('~') {
                 let bound = self.bind_cursor(&name, path, Some(dir)).await;
@@ -180,7 +181,8 @@ impl ChangeFeed {
                 }
                 self.take(self.positions[0].snapshot.dir).await?;
             }
-            let (old, new) = (&self.positions[0], &self.positions[1]);
+            let old = &self.positions[0];
+            let new = &self.positions[1];
             let changes = changes::between(&self.client, old, new).await?;
             if !changes.is_empty() {
                 self.is_reported = true;
@@ -235,7 +237,8 @@ impl ChangeFeed {
 
     /// Whether something may have changed, or the cursor must be renewed.
     async fn is_due(&self) -> Result<bool> {
-        let (Position { name, snapshot }, mut after) = (&self.positions[0], None);
+        let Position { name, snapshot } = &self.positions[0];
+        let mut after = None;
         let renewal = Duration::from_secs(name.lifetime.into()) / 3;
         if name.step == 0 || self.taken_at.is_none_or(|at| at.elapsed() >= renewal) {
             return Ok(true);
@@ -287,7 +290,8 @@ impl ChangeFeed {
         let mut text = format!("{}: cannot continue to watch: {why}", self.path);
         if !self.next.is_temporary() {
             let name = self.next.name.split(MACHINE_SEPARATOR).next();
-            let (name, path) = (name.unwrap_or_default(), &self.path);
+            let name = name.unwrap_or_default();
+            let path = &self.path;
             text += &format!(
                 "; unless another watcher uses it, start again after 'quarry watch --forget --cursor {name} {path}'"
             );

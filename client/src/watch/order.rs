@@ -35,7 +35,8 @@ struct Sequence {
 
 /// Orders the result of a comparison by inode. A file that another one has replaced counts as modified.
 pub(super) fn sequence(found: Vec<Difference>) -> Vec<Difference> {
-    let (mut sequence, mut modified) = (Sequence::default(), Vec::new());
+    let mut sequence = Sequence::default();
+    let mut modified = Vec::new();
     for one in found {
         if let Some(from) = &one.from {
             sequence.departures.insert(from.clone(), one.clone());
@@ -48,7 +49,8 @@ pub(super) fn sequence(found: Vec<Difference>) -> Vec<Difference> {
     }
     while let Some(first) = sequence.arrivals.keys().next().cloned() {
         // As in a rotation of logs, each entry of a chain of renames makes way for the one before it.
-        let (mut chain, mut seen) = (vec![first.clone()], HashSet::from([first]));
+        let mut chain = vec![first.clone()];
+        let mut seen = HashSet::from([first]);
         while let Some(next) = chain.last().and_then(|path| sequence.ready_occupant(path))
             && seen.insert(next.clone())
         {
@@ -100,10 +102,8 @@ impl Sequence {
             return;
         };
         if let Some(old) = self.occupant(&path) {
-            let (kind, replaced) = (
-                step.new.as_ref().map(|new| new.kind),
-                &self.departures[&old],
-            );
+            let kind = step.new.as_ref().map(|new| new.kind);
+            let replaced = &self.departures[&old];
             if (replaced.change, step.change) == (Change::Deleted, Change::Created)
                 && kind != Some(FileKind::Directory)
                 && replaced.old.as_ref().map(|old| old.kind) == kind

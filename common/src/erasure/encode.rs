@@ -84,7 +84,8 @@ pub(super) fn checked_len(len: usize) -> Result<u32> {
 /// Regroups bytes into whole blocks and a shorter last one. Only a block that spans several pieces is copied.
 pub(super) fn into_blocks(pieces: impl IntoIterator<Item = Bytes>) -> Vec<Bytes> {
     let block_len = CELL_LEN as usize;
-    let (mut blocks, mut partial) = (Vec::new(), Vec::new());
+    let mut blocks = Vec::new();
+    let mut partial = Vec::new();
     for mut piece in pieces {
         while !piece.is_empty() {
             if partial.is_empty() && piece.len() >= block_len {

@@ -138,10 +138,8 @@ pub async fn read(
         let mut window = Window::new(trailer, stripes, wanted, |index| source.is_suspect(index));
         run(source, trailer, &mut window).await?;
         for block in blocks {
-            let (cell, start) = (
-                window.cell(FragmentIndex((block % width) as u8), block / width),
-                block * CELL_LEN,
-            );
+            let cell = window.cell(FragmentIndex((block % width) as u8), block / width);
+            let start = block * CELL_LEN;
             pieces.push(cell.slice(
                 offset.saturating_sub(start) as usize..(end - start).min(CELL_LEN) as usize,
             ));
@@ -165,10 +163,8 @@ pub async fn rebuild(
     len: u32,
 ) -> Result<Vec<Bytes>> {
     let scheme = trailer.scheme();
-    let (fragment_len, end) = (
-        scheme.fragment_len(trailer.chunk_len()),
-        offset.saturating_add(len),
-    );
+    let fragment_len = scheme.fragment_len(trailer.chunk_len());
+    let end = offset.saturating_add(len);
     let ends_a_block = end == fragment_len || (end < fragment_len && end.is_multiple_of(CELL_LEN));
     if !scheme.contains(index) || !offset.is_multiple_of(CELL_LEN) || !ends_a_block {
         let text = format!(

@@ -105,7 +105,9 @@ pub(super) fn unreadable(scheme: Scheme, failures: &[(FragmentIndex, Error)]) ->
     if failures.len() <= scheme.parity() {
         causes.push("the parity fragments do not decode to the original checksums".to_owned());
     }
-    let (needed, all, causes) = (scheme.data(), scheme.fragments(), causes.join("; "));
+    let needed = scheme.data();
+    let all = scheme.fragments();
+    let causes = causes.join("; ");
     Error::new(
         code,
         format!("fewer than {needed} of the {all} fragments are readable ({causes})"),

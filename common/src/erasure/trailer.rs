@@ -63,7 +63,8 @@ impl Trailer {
 
     /// Returns the stored bytes.
     pub fn encode(&self) -> Bytes {
-        let (data, parity) = (self.scheme.data() as u8, self.scheme.parity() as u8);
+        let data = self.scheme.data() as u8;
+        let parity = self.scheme.parity() as u8;
         let mut bytes = Vec::with_capacity(encoded_len(self.chunk_len) as usize);
         bytes.put_slice(&[VERSION, data, parity, 0]);
         bytes.put_u32_le(self.chunk_len);

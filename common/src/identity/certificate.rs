@@ -217,7 +217,8 @@ impl Identity {
         let since_1970 = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         let now = UnixTime::since_unix_epoch(since_1970);
         let usage = webpki::KeyUsage::client_auth();
-        let (role, id) = (self.name().role, self.name().id());
+        let role = self.name().role;
+        let id = self.name().id();
         let remedy = match role {
             Role::User => format!(
                 "have a new one issued by an admin ('quarry user renew {id}') or from the CA's key \
@@ -252,7 +253,8 @@ impl Identity {
     pub(super) fn check_signature(&self) -> Result<()> {
         let until = self.expires_at()?;
         let until = until.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let (cluster, usage) = (self.name().cluster, webpki::KeyUsage::client_auth());
+        let cluster = self.name().cluster;
+        let usage = webpki::KeyUsage::client_auth();
         let time = UnixTime::since_unix_epoch(until);
         verify(&self.anchor()?, cluster, self.certificate(), usage, time).map_err(|_| {
             let text = format!(

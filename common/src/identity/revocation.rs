@@ -50,7 +50,8 @@ impl Revocations {
     /// # Errors
     /// `WrongRole`, with the way to get a new certificate.
     pub fn check(&self, credential: &Credential) -> Result<()> {
-        let (role, id) = (credential.name.role, credential.name.id());
+        let role = credential.name.role;
+        let id = credential.name.id();
         if role == Role::Dataserver
             && let Ok(server) = credential.name.server_id()
             && self.removed.contains(&server)

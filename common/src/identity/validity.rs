@@ -48,7 +48,8 @@ impl Validity {
 
     /// The stage at `now`.
     pub fn stage(self, now: Nanos) -> Stage {
-        let (expires_at, renews_at) = (self.expires_at.0, self.renews_at.0);
+        let expires_at = self.expires_at.0;
+        let renews_at = self.renews_at.0;
         let grace = RENEWAL_GRACE.min(expires_at.saturating_sub(renews_at) / 10);
         let late_at = renews_at.saturating_add(grace);
         match now.0 {

@@ -127,7 +127,8 @@ pub struct ExpectedMount {
 
 /// The mount point at or above `path` that `/etc/fstab` or a systemd mount unit lists, if nothing is mounted there.
 pub fn missing_mount(path: &Path) -> Option<ExpectedMount> {
-    let (given, resolved) = (std::path::absolute(path).ok()?, resolve(path));
+    let given = std::path::absolute(path).ok()?;
+    let resolved = resolve(path);
     let holder = mount_id(&resolved)?;
     expected().into_iter().find(|ExpectedMount { point, .. }| {
         // Unrelated mount points are not touched: one may be a network file system that hangs.
@@ -163,7 +164,8 @@ fn expected() -> Vec<ExpectedMount> {
 fn parse_fstab(text: &str) -> Vec<PathBuf> {
     let parse = |line: &str| {
         let mut fields = line.split_whitespace();
-        let (source, point) = (fields.next()?, fields.next()?);
+        let source = fields.next()?;
+        let point = fields.next()?;
         let is_disk = fields.next().is_none_or(|kind| !VOLATILE.contains(&kind));
         (is_disk && !source.starts_with('#') && point.starts_with('/'))
             .then(|| unescape(point.as_bytes()).into())

@@ -97,7 +97,9 @@ impl ClusterMap {
 
     /// A page with as many of the `changed` rows as fit, and no topology.
     fn page<'a>(&self, changed: impl IntoIterator<Item = (PoolId, PgId, &'a Row)>) -> MapUpdate {
-        let (mut rows, mut entries, mut next) = (Vec::new(), 0, None);
+        let mut rows = Vec::new();
+        let mut entries = 0;
+        let mut next = None;
         for (pool, pg, row) in changed {
             if rows.len() == ROWS_PER_PAGE || entries >= ENTRIES_PER_PAGE {
                 next = Some((pool, pg));

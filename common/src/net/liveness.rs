@@ -168,7 +168,8 @@ impl Peer {
     async fn silence(&self, ping: &Bytes) -> Error {
         let mut heard_at = Instant::now();
         loop {
-            let (before, since) = (Heard::of(&self.connection), Instant::now());
+            let before = Heard::of(&self.connection);
+            let since = Instant::now();
             let is_heard = || Heard::of(&self.connection).is_alive_since(before);
             let lives = || is_heard() || *self.asking.answered_at() > Some(since);
             sleep(PING_AFTER).await;

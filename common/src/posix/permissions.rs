@@ -129,7 +129,8 @@ impl Ownership {
     /// allow everything, and the entry for others applies only if the ACL names none of them.
     fn acl_permits(self, caller: &Caller, acl: &Acl, want: u16) -> bool {
         let acl = acl.with_mode(self.mode);
-        let (mask, mut is_member) = (acl.mask(), false);
+        let mask = acl.mask();
+        let mut is_member = false;
         for entry in acl.entries() {
             let applies = match entry.whose {
                 Whose::Owner | Whose::Mask => continue,

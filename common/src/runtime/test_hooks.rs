@@ -36,7 +36,8 @@ pub fn is_armed(point: &str) -> bool {
 /// id into it, and waits until it is removed.
 pub async fn hold(point: &str) {
     let Some(armed) = file_of(point) else { return };
-    let (held, pid) = (armed.with_extension("held"), std::process::id().to_string());
+    let held = armed.with_extension("held");
+    let pid = std::process::id().to_string();
     if std::fs::rename(armed, &held).is_ok() && std::fs::write(&held, pid).is_ok() {
         tracing::warn!(point, "a test holds this task");
         while held.exists() {

@@ -128,7 +128,8 @@ impl Receipt {
         key_of: impl Fn(DiskId, KeyNumber) -> Option<Key>,
     ) -> Result<()> {
         self.verify(members, key_of).map_err(|fault| {
-            let (chunk, pool) = (self.chunk, self.pool);
+            let chunk = self.chunk;
+            let pool = self.pool;
             let text = format!("the receipt for chunk {chunk} of pool {pool} {fault}");
             Error::new(Code::BadReceipt, text)
         })

@@ -85,7 +85,8 @@ pub fn parse(text: &str) -> Result<Typed<Duration>, ParseError> {
     let fixed = value.fixed();
     let fixed = fixed.ok_or_else(|| WORDING.error(text, Problem::Overflow))?;
     let note = note.or_else(|| {
-        let (text, fixed) = (clean(text), format_duration(fixed));
+        let text = clean(text);
+        let fixed = format_duration(fixed);
         (value.years > 0 || value.months > 0).then(|| format!("'{text}' is read as {fixed}"))
     });
     Ok(Typed { value: fixed, note })

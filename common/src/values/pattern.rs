@@ -50,7 +50,8 @@ impl Pattern {
     /// Parses a pattern. A `[` that is never closed is an ordinary character.
     pub fn new(text: &[u8]) -> Pattern {
         let characters = characters(text);
-        let (mut tokens, mut rest) = (Vec::new(), characters.as_slice());
+        let mut tokens = Vec::new();
+        let mut rest = characters.as_slice();
         while let Some((&first, after)) = rest.split_first() {
             let (token, after) = match (char::from_u32(first), after) {
                 (Some('*'), _) => (Token::AnyText, after),
@@ -79,7 +80,8 @@ impl Pattern {
     /// Whether the pattern matches all of `text`. Wildcards also match `/`.
     pub fn matches(&self, text: &[u8]) -> bool {
         let text = characters(text);
-        let (mut token, mut at) = (0, 0);
+        let mut token = 0;
+        let mut at = 0;
         // Only the latest `*` ever needs to take more text, so the time is at most quadratic.
         let mut retry = None;
         while at < text.len() {
@@ -182,7 +184,8 @@ fn after(text: &[u32], expected: char) -> Option<&[u32]> {
 /// Parses what follows a `[`. Returns the set and the text after its `]`.
 fn set(text: &[u32]) -> Option<(Token, &[u32])> {
     let negation = after(text, '!').or_else(|| after(text, '^'));
-    let (negated, mut rest) = (negation.is_some(), negation.unwrap_or(text));
+    let negated = negation.is_some();
+    let mut rest = negation.unwrap_or(text);
     let mut members = Vec::new();
     loop {
         // A `]` in the first position is a member.
@@ -232,11 +235,13 @@ fn class(text: &[u32]) -> Option<(Member, &[u32])> {
 
 /// Expands `{a,b}` from left to right. Returns `None` beyond [`ALTERNATIVES_MAX`] results.
 pub fn alternatives(text: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let (mut done, mut waiting) = (Vec::new(), vec![text.to_vec()]);
+    let mut done = Vec::new();
+    let mut waiting = vec![text.to_vec()];
     while let Some(text) = waiting.pop() {
         match first_braces(&text) {
             Some(marks) => {
-                let (before, after) = (&text[..marks[0]], &text[marks[marks.len() - 1] + 1..]);
+                let before = &text[..marks[0]];
+                let after = &text[marks[marks.len() - 1] + 1..];
                 let choice = |ends: &[usize]| [before, &text[ends[0] + 1..ends[1]], after].concat();
                 waiting.extend(marks.windows(2).rev().map(choice));
             }
@@ -251,7 +256,8 @@ pub fn alternatives(text: &[u8]) -> Option<Vec<Vec<u8>>> {
 
 /// Returns the positions of the `{`, the commas and the `}` of the leftmost list.
 fn first_braces(text: &[u8]) -> Option<Vec<usize>> {
-    let (mut open, mut lists) = (Vec::<Vec<usize>>::new(), Vec::new());
+    let mut open = Vec::<Vec<usize>>::new();
+    let mut lists = Vec::new();
     let mut bytes = text.iter().enumerate();
     while let Some((at, byte)) = bytes.next() {
         match (byte, open.last_mut()) {

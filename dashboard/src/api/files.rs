@@ -39,7 +39,10 @@ pub async fn browse(
     let client = Box::pin(live.for_path(path)).await?;
     let in_snapshot = client.view() != View::Live;
     let attr = client.lstat(path).await?;
-    let (mut listed, mut next, mut snapshots, mut target) = (Vec::new(), None, Vec::new(), None);
+    let mut listed = Vec::new();
+    let mut next = None;
+    let mut snapshots = Vec::new();
+    let mut target = None;
     if attr.kind == FileKind::Directory {
         let read = Read::List {
             view: client.view(),

@@ -101,7 +101,8 @@ pub async fn schedules(client: &Client) -> Result<Value> {
 }
 
 fn schedule(listed: &ListedSchedule) -> Value {
-    let (schedule, plan) = (&listed.schedule, &listed.schedule.plan);
+    let schedule = &listed.schedule;
+    let plan = &listed.schedule.plan;
     let (every, cron) = match &plan.when {
         When::Every(seconds) => (Some(*seconds), None),
         When::Cron(text) => (None, Some(text)),

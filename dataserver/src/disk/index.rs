@@ -357,7 +357,8 @@ impl Index {
         let state_of = |id: &SegmentId| segments.get(id).copied().unwrap_or_default();
         let mut changed = *counts;
         let mut batch = WriteBatch::default();
-        let (mut files, mut gone) = (Vec::new(), BTreeSet::new());
+        let mut files = Vec::new();
+        let mut gone = BTreeSet::new();
         let is_tracking = self.is_tracking.load(Ordering::Acquire);
         for name in removed {
             let Some(entry) = self.get(*name)? else {

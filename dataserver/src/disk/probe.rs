@@ -43,7 +43,8 @@ fn probe(shared: &Shared) -> ProbeOutcome {
         pool: PoolId(0),
         chunk: ChunkId(rand::random()),
     };
-    let (path, began) = (copy_path(&shared.paths, name), Instant::now());
+    let path = copy_path(&shared.paths, name);
+    let began = Instant::now();
     let _io = shared.health.watchdog.begin();
     let verified = write_and_verify(shared, name, &path).map_err(|error| error.text);
     let removed = std::fs::remove_file(&path)
@@ -59,7 +60,8 @@ fn write_and_verify(shared: &Shared, name: ChunkName, path: &Path) -> Result<()>
     // No data depends on this file, so an error does not fail the disk for good.
     let health = Health::scratch();
     let data = Bytes::from(name.chunk.0.to_le_bytes().repeat(SECTOR_LEN / 8));
-    let (len, crc) = (data.len() as u32, Crc::of(&data));
+    let len = data.len() as u32;
+    let crc = Crc::of(&data);
     let mut file = ChunkFile::create(
         path,
         shared.owner(name),

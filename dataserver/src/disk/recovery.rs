@@ -115,7 +115,8 @@ pub struct Recovery<'a> {
 impl Recovery<'_> {
     /// Brings the index up to date.
     pub fn run(&self) -> Result<Recovered> {
-        let (mut report, mut missing) = (Report::default(), Vec::new());
+        let mut report = Report::default();
+        let mut missing = Vec::new();
         let attempt = Index::open(&self.paths.index, self.identity).and_then(|index| {
             let next = self.catch_up(&index, &mut report, &mut missing)?;
             Ok((index, next))
@@ -285,7 +286,8 @@ impl Recovery<'_> {
             file.sync_data()
                 .map_err(|error| self.health.sync_error(&path, error))?;
         }
-        let (mut entries, mut healed) = (Vec::with_capacity(found.len()), Vec::new());
+        let mut entries = Vec::with_capacity(found.len());
+        let mut healed = Vec::new();
         let mut elsewhere = 0;
         for (name, Found { head, verifies }) in found {
             let is_marked = self.quarantine.reason(name).is_some();

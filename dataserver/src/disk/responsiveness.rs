@@ -45,7 +45,8 @@ impl Disk {
     pub(crate) fn time_sync(&self) -> Result<Duration> {
         let shared = &self.0.shared;
         shared.health.check()?;
-        let (_io, began) = (self.watchdog().begin(), Instant::now());
+        let _io = self.watchdog().begin();
+        let began = Instant::now();
         let written = shared.lock_file.write_all_at(b"\n", 0);
         // No data depends on this sync, so a lack of space does not fail the disk.
         written

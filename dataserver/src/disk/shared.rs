@@ -233,7 +233,8 @@ impl Shared {
     /// Frees trash for the writers that cannot do so themselves: the index, and other disks on the same file system.
     /// Those need a margin above the clients' reserve until the next call, unless clients cannot write anyway.
     pub fn reclaim_space(&self) -> Result<()> {
-        let (space, permille) = (self.file_system()?, u16::from(self.free_percent) * 10);
+        let space = self.file_system()?;
+        let permille = u16::from(self.free_percent) * 10;
         // The ballast stays until the next start, since a program that is filling the file system would take it.
         self.trash.free(space.lacking(0, INDEX_FREE_LEN))?;
         ballast::restore(&self.paths.root, self.space()?);

@@ -103,7 +103,8 @@ async fn fetch_remote(
 
 async fn stream(peer: &Peer, header: &ReadHeader) -> Result<(u32, Fetched)> {
     let (send, recv) = peer.connection.open(StreamType::ReadChunk).await?;
-    let (mut writer, mut reader) = (BulkWriter::new(send), BulkReader::new(recv));
+    let mut writer = BulkWriter::new(send);
+    let mut reader = BulkReader::new(recv);
     writer.write_message(header).await?;
     writer.finish()?;
     let ended = || Error::new(Code::Disconnected, "the source closed its stream");
@@ -113,7 +114,8 @@ async fn stream(peer: &Peer, header: &ReadHeader) -> Result<(u32, Fetched)> {
         ReadReply::Failed(error) => return Err(error),
     };
     let ReadChunk { offset, len, .. } = header.read;
-    let (mut pieces, mut received) = (Vec::with_capacity(1), 0);
+    let mut pieces = Vec::with_capacity(1);
+    let mut received = 0;
     while received < len {
         let (data, _) = read_frame(&mut reader, offset + received, len - received).await?;
         received += data.len() as u32;

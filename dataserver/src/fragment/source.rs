@@ -136,7 +136,8 @@ impl<'a> GroupSource<'a> {
         if self.members_only {
             return Vec::from_iter(member_at(&self.row, index));
         }
-        let (mut disks, last) = (candidates(&self.row, index), self.last_source(index));
+        let mut disks = candidates(&self.row, index);
+        let last = self.last_source(index);
         disks.sort_by_key(|disk| (Some(*disk) != last, self.is_unavailable(*disk)));
         disks
     }

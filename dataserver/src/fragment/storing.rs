@@ -73,7 +73,8 @@ fn frames(fragment: &Fragment) -> impl Iterator<Item = (&[Bytes], &[Crc])> {
 async fn send(peer: &Peer, header: &WriteFragment, fragment: &Fragment) -> Result<MemberMac> {
     let opening = peer.connection.open(StreamType::WriteFragment);
     let (send, recv) = in_time(STALL_TIMEOUT, opening).await?;
-    let (mut writer, mut reader) = (BulkWriter::new(send), BulkReader::new(recv));
+    let mut writer = BulkWriter::new(send);
+    let mut reader = BulkReader::new(recv);
     let sent = send_frames(&mut writer, header, fragment).await;
     // A member that refuses the fragment stops the stream, and its reply says why.
     let timeout = match sent {

@@ -39,7 +39,8 @@ pub(super) struct Collector<'a> {
 
 impl Collector<'_> {
     pub(super) fn new(context: &Context) -> Collector<'_> {
-        let (now, every) = (Instant::now(), context.every);
+        let now = Instant::now();
+        let every = context.every;
         let first_at = now + every.min(FIRST_WITHIN).mul_f64(rand::random());
         Collector {
             context,
@@ -86,7 +87,8 @@ impl Collector<'_> {
     /// Tracks replicas only at feature level 4, because below it an older release may write to the disk. Only a restore
     /// lowers the level, and that also outdates all comparisons.
     async fn follow_level(&self) -> Result<()> {
-        let (context, on) = (self.context, self.context.node.notices.is_enabled());
+        let context = self.context;
+        let on = self.context.node.notices.is_enabled();
         if context.disk.tracking().is_on() == on {
             return Ok(());
         }
@@ -183,7 +185,9 @@ fn delete(disk: &Disk, map: &ClusterMap, chunks: Chunks) -> Result<(Chunks, Opti
     for pool in BTreeSet::from_iter(chunks.iter().map(|(pool, _)| *pool)) {
         stored_pools.insert(pool, disk.stored_pools(map, pool)?);
     }
-    let (mut gone, mut deleted, mut failed) = (Chunks::new(), Vec::new(), None);
+    let mut gone = Chunks::new();
+    let mut deleted = Vec::new();
+    let mut failed = None;
     for (pool, chunk) in chunks {
         let delete = |&pool: &PoolId| -> Result<()> {
             if disk.delete(pool, chunk, || true)? {

@@ -71,7 +71,8 @@ pub async fn drain<F: Future<Output = Result<Chunks>>>(
     cancel: &CancellationToken,
     mut delete: impl FnMut(Chunks) -> F,
 ) -> Result<bool> {
-    let (mut from, mut has_deleted) = (None, false);
+    let mut from = None;
+    let mut has_deleted = false;
     loop {
         let reply = call(metaservers, cancel, MetaBody::Due { disk, from }).await?;
         let MetaReply::Due { chunks, next } = reply else {

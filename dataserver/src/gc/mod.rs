@@ -52,7 +52,8 @@ pub async fn run(
     every: Duration,
     cancel: CancellationToken,
 ) {
-    let (id, pace) = (disk.identity().disk, Pace::Every(EVERY.min(every)));
+    let id = disk.identity().disk;
+    let pace = Pace::Every(EVERY.min(every));
     let tidying = node
         .workers
         .register_for_disk("trash and compaction", id, pace);

@@ -113,7 +113,8 @@ impl Disks {
 
     /// Adds a registered disk. `Configuration` if its id is in use.
     pub(super) fn insert(&self, disk: Disk, probe: DiskProbe) -> Result<()> {
-        let (id, mut state) = (disk.identity().disk, lock(&self.state));
+        let id = disk.identity().disk;
+        let mut state = lock(&self.state);
         if state.open.contains_key(&id) {
             return Err(Error::new(
                 Code::Configuration,
@@ -174,7 +175,8 @@ impl Disks {
     /// The reports of the probed disks, followed by those of the disks that are not open.
     pub fn gather(&self, looked: Vec<DiskProbe>) -> Vec<DiskReport> {
         let mut state = lock(&self.state);
-        let (mut reports, mut volumes) = (Vec::new(), Vec::new());
+        let mut reports = Vec::new();
+        let mut volumes = Vec::new();
         for mut probe in looked {
             let mut volume = None;
             if let Some(open) = probe.report.disk.and_then(|disk| state.open.get_mut(&disk)) {

@@ -80,7 +80,8 @@ impl DiskIoLimiter {
         cost: usize,
         work: impl FnOnce(&Disk) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (id, own) = (disk.identity().disk, disk.clone());
+        let id = disk.identity().disk;
+        let own = disk.clone();
         let is_small = Requester::current().is_brief && cost == 1;
         let working = self.take_within(WORK_WAIT, id, cost, move || {
             let began = Instant::now();

@@ -194,7 +194,8 @@ impl Node {
 
     /// Starts to serve a registered disk. `Configuration` if its id is in use.
     pub(crate) fn add_disk(&self, disk: Disk, probe: DiskProbe) -> Result<()> {
-        let (id, count) = (disk.identity().disk, self.disks.list().len() + 1);
+        let id = disk.identity().disk;
+        let count = self.disks.list().len() + 1;
         self.turns.add(id);
         self.budgets.add(id);
         self.queues.add(id, count, self.turns.refusals());

@@ -71,7 +71,8 @@ pub async fn write(
 /// Checks the capability and the CRC.
 fn authorize(node: &Node, caller: Caller, new: NewChunk) -> Result<NewChunk> {
     let key = |number| node.membership.capability_key(number);
-    let (client, now) = (caller.client(None), unix_seconds());
+    let client = caller.client(None);
+    let now = unix_seconds();
     new.capability
         .check(key, &client, Access::Write, new.pool, new.chunk, now)?;
     small::check_crc(new.chunk, &new.data, new.crc)?;
@@ -94,7 +95,9 @@ async fn map_for(node: &Node, chunks: &[Result<NewChunk>]) -> Result<Arc<Cluster
 
 /// Checks that the disk is a member in the writer's epoch, and returns what it will sign.
 fn check_place(map: &ClusterMap, disk: DiskId, new: &NewChunk) -> Result<Durable> {
-    let (pool, chunk, len) = (new.pool, new.chunk, new.data.len() as u32);
+    let pool = new.pool;
+    let chunk = new.chunk;
+    let len = new.data.len() as u32;
     let row = admit::writable_row(map, (pool, chunk), new.pg_epoch, len)?;
     if !row.chain().any(|member| member == disk) {
         let text = format!(

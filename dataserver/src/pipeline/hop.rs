@@ -148,7 +148,9 @@ impl Hop {
             None => None,
         };
         let place = admitted.place;
-        let (pool, chunk, capacity) = (place.pool, place.chunk, place.capacity);
+        let pool = place.pool;
+        let chunk = place.chunk;
+        let capacity = place.capacity;
         // This blocks, because it checks the index and the free space.
         let create = move |disk: &Disk| disk.create_chunk(pool, chunk, capacity);
         let created = node.turns.take(&admitted.disk, create).await;

@@ -26,7 +26,8 @@ pub async fn read(
 ) -> Result<Vec<Option<StoredChunk>>> {
     let disk = &node.disks.find(id)?;
     let mut found = vec![None; chunks.len()];
-    let (mut slots, mut wanted) = (Vec::new(), Vec::new());
+    let mut slots = Vec::new();
+    let mut wanted = Vec::new();
     for (slot, one) in chunks.iter().enumerate() {
         let (pool, chunk) = (one.pool, one.chunk);
         if Readable::admit(node, caller, id, (pool, chunk), None, &one.capability).is_ok() {

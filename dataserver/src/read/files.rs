@@ -82,7 +82,8 @@ pub async fn ticket(
     let Some(layout) = layout else {
         return Ok(DataReply::FileTicket(None));
     };
-    let (secret, proof) = (rand::random(), rand::random());
+    let secret = rand::random();
+    let proof = rand::random();
     let granted = Granted {
         disk,
         pool: name.0,

@@ -174,7 +174,8 @@ impl Readable<'_> {
         let Some(coded) = &self.coded else {
             return self.read_stored(offset, len).await;
         };
-        let (pool, chunk) = (self.pool, self.chunk);
+        let pool = self.pool;
+        let chunk = self.chunk;
         let context = |error: Error| error.context(format_args!("chunk {chunk} of pool {pool}"));
         let data = coded.read(offset, len).await.map_err(context)?;
         self.count(data.data.len());
@@ -188,7 +189,8 @@ impl Readable<'_> {
     /// `NotYet` if a backfilling member or a holder lacks the chunk; `Overloaded` if the disk hangs; otherwise those of
     /// the disk.
     async fn read_stored(&self, offset: u32, len: u32) -> Result<ChunkData> {
-        let (pool, chunk) = (self.pool, self.chunk);
+        let pool = self.pool;
+        let chunk = self.chunk;
         let read = move |disk: &Disk| disk.read(pool, chunk, offset, len);
         let error = match self.node.turns.take(&self.disk, read).await {
             Ok(data) => {
@@ -246,7 +248,8 @@ impl Readable<'_> {
         if let Some(coded) = &self.coded {
             return coded.stat().await.map(DataReply::Chunk);
         }
-        let (pool, chunk) = (self.pool, self.chunk);
+        let pool = self.pool;
+        let chunk = self.chunk;
         let stat = move |disk: &Disk| disk.stat(pool, chunk);
         let found = self.node.turns.take(&self.disk, stat).await?;
         Ok(DataReply::Chunk(found.map(replica_info)))
@@ -283,7 +286,8 @@ pub(crate) async fn answer_fragment(
     request: FragmentRequest,
 ) -> Result<DataReply> {
     let admit = |target: FragmentTarget| {
-        let (name, index) = ((target.pool, target.chunk), Some(target.index));
+        let name = (target.pool, target.chunk);
+        let index = Some(target.index);
         Readable::admit(node, caller, target.disk, name, index, &target.capability)
     };
     match request {

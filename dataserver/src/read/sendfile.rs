@@ -38,7 +38,8 @@ impl FileFrame {
     /// # Errors
     /// `Overloaded` if the disk hangs.
     pub async fn load(readable: &Readable<'_>, offset: u32, len: u32) -> Result<Option<FileFrame>> {
-        let (node, name) = (readable.node, (readable.pool, readable.chunk));
+        let node = readable.node;
+        let name = (readable.pool, readable.chunk);
         node.pace.note_client();
         let load = move |disk: &Disk| Ok(FileFrame::load_blocking(disk, name, offset, len));
         let frame = node.turns.take(&readable.disk, load).await?;
@@ -84,7 +85,8 @@ impl FileFrame {
         let mut runs = self.runs.clone();
         while !runs.is_empty() {
             socket.writable().await.map_err(tcp::failed)?;
-            let (socket, file) = (Arc::clone(&socket), Arc::clone(&self.file));
+            let socket = Arc::clone(&socket);
+            let file = Arc::clone(&self.file);
             // This counts as disk work, because the pages may have been evicted again.
             let send = move |_: &Disk| {
                 let send = || send_runs(&*socket, &file, &mut runs);
@@ -106,7 +108,8 @@ fn runs_between(runs: &[Run], from: u32, to: u32) -> VecDeque<Run> {
     let mut parts = VecDeque::new();
     let mut run_at = 0;
     for run in runs {
-        let (start, end) = (from.max(run_at), to.min(run_at + run.len));
+        let start = from.max(run_at);
+        let end = to.min(run_at + run.len);
         if start < end {
             parts.push_back(Run {
                 file_at: run.file_at + u64::from(start - run_at),

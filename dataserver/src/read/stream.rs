@@ -97,7 +97,8 @@ async fn begin<'a>(
     header: &ReadHeader,
     in_place: bool,
 ) -> Result<(Readable<'a>, Frame, u32)> {
-    let (wanted, fragment) = (&header.read, header.fragment);
+    let wanted = &header.read;
+    let fragment = header.fragment;
     let end = wanted.offset.checked_add(wanted.len);
     let Some(wanted_end) = end.filter(|_| wanted.len > 0) else {
         return Err(Error::malformed(format!(
@@ -151,10 +152,8 @@ fn cut(mut frame: ChunkData, len: u32) -> Result<ChunkData> {
         return Ok(frame);
     }
     let last = (len - 1) / BLOCK_LEN;
-    let (from, to) = (
-        last * BLOCK_LEN,
-        frame.data.len().min((last + 1) * BLOCK_LEN),
-    );
+    let from = last * BLOCK_LEN;
+    let to = frame.data.len().min((last + 1) * BLOCK_LEN);
     if frame.crcs.get(last) != Some(&Crc::of(&frame.data[from..to])) {
         return Err(Error::new(
             Code::ChecksumMismatch,

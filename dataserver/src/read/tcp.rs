@@ -185,10 +185,12 @@ impl Issuer {
             take(&self.connections, "this client")?,
             take(&port.connections, "this dataserver")?,
         );
-        let (secret, encrypted): (Secret, bool) = (rand::random(), *port.encrypted.borrow());
+        let secret: Secret = rand::random();
+        let encrypted: bool = *port.encrypted.borrow();
         let (deliver, arrival) = oneshot::channel();
         port.tickets().insert(secret, deliver);
-        let (issuer, node) = (Arc::clone(self), Arc::clone(node));
+        let issuer = Arc::clone(self);
+        let node = Arc::clone(node);
         self.tasks.spawn(async move {
             let error = tokio::select! {
                 biased;

@@ -30,7 +30,8 @@ const ANSWER_WAIT: Duration = Duration::from_secs(10);
 
 /// Follows restores until it is dropped. `registration` has this server's address and labels.
 pub(crate) async fn run(node: Arc<Node>, metaservers: Metaservers, registration: Registration) {
-    let (mut worker, mut registered) = (None::<Worker>, None);
+    let mut worker = None::<Worker>;
+    let mut registered = None;
     loop {
         let is_outage = node.membership.check_lease().is_err();
         node.disks

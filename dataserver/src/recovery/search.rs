@@ -26,15 +26,18 @@ pub(super) async fn run(
     metaservers: Metaservers,
     incarnation: Incarnation,
 ) -> Result<()> {
-    let (id, map) = (disk.identity().disk, node.membership.map());
+    let id = disk.identity().disk;
+    let map = node.membership.map();
     if map.epoch.incarnation() != incarnation.number {
         // The next heartbeat brings the restored map.
         return Ok(());
     }
     // Before the slow part, so that clients can read the chunks that have moved here.
     for (pool, found) in &map.topology.pools {
-        let (own, own_map, pool, pg_count) =
-            (disk.clone(), Arc::clone(&map), *pool, found.pg_count);
+        let own = disk.clone();
+        let own_map = Arc::clone(&map);
+        let pool = *pool;
+        let pg_count = found.pg_count;
         let groups = blocking(move || groups_on(&own, &own_map, pool, pg_count)).await?;
         report(&metaservers, &map, &disk, pool, groups).await?;
     }
@@ -96,7 +99,8 @@ async fn report(
     if groups.is_empty() {
         return Ok(());
     }
-    let (disk, pg_count) = (disk.identity().disk, map.pool(pool)?.pg_count);
+    let disk = disk.identity().disk;
+    let pg_count = map.pool(pool)?.pg_count;
     call(
         metaservers,
         RecoveryOp::Found {
@@ -165,7 +169,8 @@ async fn undelete_referenced(
     let mut running = JoinSet::new();
     loop {
         for (deleted, committed) in wanted.by_ref().take(UNDELETES_MAX - running.len()) {
-            let (disk, name) = (disk.clone(), deleted.name);
+            let disk = disk.clone();
+            let name = deleted.name;
             let pool = map.pool(name.cluster_pool());
             let scheme = pool.ok().and_then(|pool| pool.redundancy.scheme());
             running.spawn(async move {

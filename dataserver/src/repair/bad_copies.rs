@@ -143,7 +143,8 @@ fn note(node: &Node, disk: DiskId, name: ChunkName, outcome: Result<RepairOutcom
 
 /// Verifies the replicas that failed a read. Returns those that are bad, missing or shorter than the read required.
 async fn suspects(node: &Node, disk: &Disk) -> Vec<ChunkName> {
-    let (looking, names) = (disk.clone(), node.suspects.take(disk.identity().disk));
+    let looking = disk.clone();
+    let names = node.suspects.take(disk.identity().disk);
     let look = move || {
         let is_bad = |(name, end): &(ChunkName, u32)| match is_good(&looking, *name, *end) {
             Ok(good) => !good,
@@ -344,7 +345,8 @@ async fn ask_others(
     own: DiskId,
     name: ChunkName,
 ) -> (Vec<ReplicaInfo>, Option<Error>) {
-    let (mut found, mut silent) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut silent = None;
     for disk in row.sources().into_iter().filter(|disk| *disk != own) {
         match fetch::stat(node, map, disk, (name.pool, name.chunk)).await {
             Ok(info) => found.extend(info),
@@ -366,7 +368,8 @@ async fn former(
     let all = map.topology.disks.keys().copied();
     let mut others: Vec<DiskId> = all.filter(|disk| !sources.contains(disk)).collect();
     others.shuffle(&mut rand::rng());
-    let (mut found, begun) = (Vec::new(), Instant::now());
+    let mut found = Vec::new();
+    let begun = Instant::now();
     for disk in others {
         let Some(server) = map.topology.disks.get(&disk).map(|disk| disk.server) else {
             continue;

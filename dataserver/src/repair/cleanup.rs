@@ -70,7 +70,8 @@ fn cleanup_permit(map: &ClusterMap, (pool, pg): Group, disk: DiskId) -> Option<&
 /// The row alone is not enough. A map whose pages were read across a split has the parent's old row under the same
 /// number, while the chunk may belong to a child of which this disk is a member.
 fn still_holds(membership: &Membership, (pool, pg): Group, chunk: ChunkId, permit: &Row) -> bool {
-    let (map, (pool, _)) = (membership.map(), split_stored(pool));
+    let map = membership.map();
+    let (pool, _) = split_stored(pool);
     map.locate(pool, chunk).ok() == Some((pg, permit)) && membership.check_lease().is_ok()
 }
 
@@ -118,7 +119,8 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
             else {
                 continue;
             };
-            let ((pool, _), pg) = (split_stored(group.0), group.1);
+            let (pool, _) = split_stored(group.0);
+            let pg = group.1;
             match clean_up_group(&node, &disk, &metaservers, group, row).await {
                 Ok(CleanupStats {
                     deleted,
@@ -204,7 +206,8 @@ async fn clean_up_group(
         .chain()
         .map(|disk| Cursor::new(disk, group, row))
         .collect();
-    let (mut left, mut from) = (CleanupStats::default(), None);
+    let mut left = CleanupStats::default();
+    let mut from = None;
     loop {
         let own = disk.clone();
         let listed = blocking(move || own.group(pool, (pg, pg_count), from, PAGE_LEN)).await?;
@@ -213,7 +216,8 @@ async fn clean_up_group(
             let is_superfluous = if let Some(index) = fragment {
                 leftovers::is_superfluous(node, row, (cluster_pool, chunk), index, &info).await?
             } else {
-                let (mut is_everywhere, mut shortest) = (true, info.len);
+                let mut is_everywhere = true;
+                let mut shortest = info.len;
                 for member in &mut members {
                     let found = member.find(node, chunk).await?;
                     is_open |= found.is_some_and(|found| found.state == ReplicaState::Open);
@@ -237,7 +241,9 @@ async fn clean_up_group(
                 left.open += usize::from(is_open);
                 continue;
             }
-            let (own, node, row) = (disk.clone(), Arc::clone(node), row.clone());
+            let own = disk.clone();
+            let node = Arc::clone(node);
+            let row = row.clone();
             let is_permitted = move || still_holds(&node.membership, group, chunk, &row);
             let delete = move || own.delete(pool, chunk, is_permitted);
             if !blocking(delete).await? {

@@ -163,7 +163,8 @@ impl Core {
             let Some(own) = own.filter(|own| own.state == MemberState::Filling) else {
                 continue;
             };
-            let (known, pg_count) = (before.remove(&group), pool.pg_count);
+            let known = before.remove(&group);
+            let pg_count = pool.pg_count;
             // A listing counts only under the same members, and only if it covered the whole group.
             let known =
                 known.filter(|known| known.epoch == row.epoch && known.pg_count <= pg_count);
@@ -211,7 +212,8 @@ impl Core {
                     asks += 1;
                     // After a split the leader refuses a cursor that lies in the sibling group.
                     let from = from.filter(|chunk| fill.contains(*chunk) || starts_shard(*chunk));
-                    let (epoch, on_its_way) = (fill.epoch, true);
+                    let epoch = fill.epoch;
+                    let on_its_way = true;
                     fill.step = Step::Asking { from, on_its_way };
                     actions.push(Action::Ask { group, epoch, from });
                 }

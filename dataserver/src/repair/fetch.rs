@@ -320,7 +320,8 @@ async fn open(
     let opening = async {
         let peer = node.dataserver(found.server, &server.address).await?;
         let (send, recv) = peer.connection.open(StreamType::ReadChunk).await?;
-        let (mut writer, mut reader) = (BulkWriter::new(send), BulkReader::new(recv));
+        let mut writer = BulkWriter::new(send);
+        let mut reader = BulkReader::new(recv);
         writer.write_message(&request).await?;
         writer.finish()?;
         let ended = || Error::new(Code::Disconnected, "the source closed its stream");
@@ -352,7 +353,8 @@ async fn take_all(
     writer: &mut CopyWriter,
     priority: Priority,
 ) -> Result<(), Failure> {
-    let (mut at, mut crc) = (0, Crc::default());
+    let mut at = 0;
+    let mut crc = Crc::default();
     while at < wanted.len {
         let frame = next(node, feed, wanted, at).await.map_err(of_source)?;
         let frame = check(frame, at, wanted.len).map_err(of_source)?;

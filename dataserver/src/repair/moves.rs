@@ -105,7 +105,8 @@ pub(super) async fn copy(
     sources: &[DiskId],
 ) -> Outcome {
     let id = disk.identity().disk;
-    let (len, full) = (wanted.len, full_sources(node, id, wanted, sources));
+    let len = wanted.len;
+    let full = full_sources(node, id, wanted, sources);
     let (priority, admitted) = wait_for_turn(node, id, &full, len).await;
     let mut sources = sources.to_vec();
     sources.sort_by_key(|source| Some(*source) != admitted);
@@ -123,7 +124,8 @@ fn full_sources(
     wanted: ExpectedChunk,
     sources: &[DiskId],
 ) -> Vec<DiskId> {
-    let (map, down) = (node.membership.map(), node.moves.down());
+    let map = node.membership.map();
+    let down = node.moves.down();
     let Ok((_, row)) = map.locate(wanted.pool, wanted.chunk) else {
         return Vec::new();
     };

@@ -115,7 +115,9 @@ fn carry_out(
     action: Action,
     tasks: &mut JoinSet<Event>,
 ) {
-    let (node, disk, metaservers) = (Arc::clone(node), disk.clone(), metaservers.clone());
+    let node = Arc::clone(node);
+    let disk = disk.clone();
+    let metaservers = metaservers.clone();
     match action {
         Action::List(id, wanted) => {
             tasks.spawn(async move {
@@ -213,7 +215,8 @@ pub async fn page(node: &Node, wanted: ListChunks) -> Result<Page> {
 
 /// Adds the state of the local replica to each listed chunk.
 async fn with_own(node: &Node, disk: &Disk, wanted: &ListChunks, page: Page) -> Result<LocalPage> {
-    let (pool, Page { chunks, next }) = (wanted.pool, page);
+    let pool = wanted.pool;
+    let Page { chunks, next } = page;
     let look = move |disk: &Disk| {
         let with_own = chunks.into_iter().map(|(pg, listed)| {
             let own = disk.stat(pool, listed.chunk)?;

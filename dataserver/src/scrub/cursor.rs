@@ -94,7 +94,8 @@ impl Cursor {
 
     /// The orders that are to be verified now.
     pub fn due(&self, now: Nanos, interval: Duration) -> Option<RangeInclusive<u64>> {
-        let (slice, slices) = (slice_of(self.position), usize::from(SLICES));
+        let slice = slice_of(self.position);
+        let slices = usize::from(SLICES);
         let requested = self.run.map_or(0, |run| usize::from(run.slices_left));
         let is_urgent = |slice: &usize| self.age_of(*slice, now) >= interval * URGENT_TENTHS / 10;
         let urgent = (slice..slices).take_while(is_urgent).count();

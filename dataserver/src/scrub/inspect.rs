@@ -104,7 +104,8 @@ fn stored_pool(pool: PoolId, fragment: Option<FragmentIndex>) -> Result<PoolId> 
 }
 
 fn check(disk: &Disk, pool: PoolId, chunks: &[CommittedChunk], deep: bool) -> Result<Vec<Verdict>> {
-    let (mut verdicts, begun) = (Vec::new(), Instant::now());
+    let mut verdicts = Vec::new();
+    let begun = Instant::now();
     let mut reader = deep.then(DeviceReader::unpaced);
     for committed in chunks {
         verdicts.push(disk.check(pool, *committed, reader.as_mut())?);

@@ -48,10 +48,12 @@ impl Inventory<'_> {
     /// # Errors
     /// Those of the leader and the index; `Busy` while too many replicas are pending repair.
     pub async fn compare(&self, first: u64, found: &mut u64) -> Result<()> {
-        let (map, id) = (self.node.membership.map(), self.disk.identity().disk);
+        let map = self.node.membership.map();
+        let id = self.disk.identity().disk;
         for (pool, rows) in &map.rows {
             for orders in complete_ranges(rows, id, first..=self.batch.last) {
-                let (mut next, last) = (Some(*orders.start()), *orders.end());
+                let mut next = Some(*orders.start());
+                let last = *orders.end();
                 while let Some(first) = next {
                     check_backlog(self.node, id)?;
                     let pool = *pool;
@@ -71,7 +73,8 @@ impl Inventory<'_> {
     }
 
     async fn compare_page(&self, chunks: Vec<Expected>) -> Result<u64> {
-        let (id, mut found) = (self.disk.identity().disk, 0);
+        let id = self.disk.identity().disk;
+        let mut found = 0;
         for (pool, committed) in chunks {
             let chunk = committed.chunk;
             let name = ChunkName { pool, chunk };

@@ -37,10 +37,8 @@ impl Activity {
 
     /// Whether any disk was used recently.
     pub fn is_busy(&mut self, node: &Node) -> bool {
-        let (now, io_count) = (
-            Instant::now(),
-            node.disks.list().iter().map(|disk| disk.io_count()).sum(),
-        );
+        let now = Instant::now();
+        let io_count = node.disks.list().iter().map(|disk| disk.io_count()).sum();
         if io_count != self.io_count {
             // The IO happened at some time since the last check. If it goes on, the next check sees it.
             (self.io_count, self.changed_at) = (io_count, Some(self.checked_at));

@@ -65,7 +65,8 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers, stop: Ca
 
 impl Scrubber {
     async fn work(&mut self, worker: &Worker) {
-        let (mut changes, stop) = (self.node.scrub.subscribe(), self.stop.clone());
+        let mut changes = self.node.scrub.subscribe();
+        let stop = self.stop.clone();
         let mut cursor = self.saved.clone();
         while !stop.is_cancelled() {
             let orders = changes.borrow_and_update().clone();
@@ -77,7 +78,8 @@ impl Scrubber {
                 }
                 None => {
                     // Nothing is scrubbed yet, but the leader still learns of bad replicas.
-                    let (disk, nothing) = (self.id, ScrubReport::default());
+                    let disk = self.id;
+                    let nothing = ScrubReport::default();
                     if cursor.is_none() {
                         self.node.scrub.publish(ScrubReport { disk, ..nothing });
                     }
@@ -124,8 +126,10 @@ impl Scrubber {
             self.save(cursor).await;
             return false;
         };
-        let (begun, was_running) = (orders.now(), cursor.is_running());
-        let (mut tally, mut failure) = (Tally::default(), None);
+        let begun = orders.now();
+        let was_running = cursor.is_running();
+        let mut tally = Tally::default();
+        let mut failure = None;
         let step = async {
             let stepped = self.step(due, orders, &mut tally).await;
             failure = stepped.as_ref().err().map(|error| error.text.clone());
@@ -186,7 +190,8 @@ impl Scrubber {
         let compared = self.stop.run_until_cancelled(comparing).await;
         compared
             .unwrap_or_else(|| Err(Error::new(Code::Stopping, "this dataserver is stopping")))?;
-        let (last, limits) = (batch.last, Limits::new(disk_len, orders.interval()));
+        let last = batch.last;
+        let limits = Limits::new(disk_len, orders.interval());
         self.read(batch.files().collect(), batch.segments, limits, tally)
             .await?;
         Ok(last)
@@ -200,8 +205,11 @@ impl Scrubber {
         limits: Limits,
         tally: &mut Tally,
     ) -> Result<()> {
-        let (node, disk, stop) = (Arc::clone(&self.node), self.disk.clone(), self.stop.clone());
-        let (mut activity, mut counted) = (self.activity, *tally);
+        let node = Arc::clone(&self.node);
+        let disk = self.disk.clone();
+        let stop = self.stop.clone();
+        let mut activity = self.activity;
+        let mut counted = *tally;
         let (reply, answer) = oneshot::channel();
         let work = move || {
             let _best_effort = rustix::process::nice(NICENESS);

@@ -65,7 +65,8 @@ pub(super) async fn connection_with_relay(
                 return;
             }
         };
-        let (node, shares) = (Arc::clone(&node), shares.clone());
+        let node = Arc::clone(&node);
+        let shares = shares.clone();
         // A connection has a bounded number of streams open, so there are no more tasks than that.
         match kind {
             StreamType::DataRequests => {
@@ -124,7 +125,8 @@ async fn requests(
             ..shares.requester(user)
         };
         let payload = payload.slice_ref(request);
-        let (node, issuer) = (Arc::clone(&node), Arc::clone(&issuer));
+        let node = Arc::clone(&node);
+        let issuer = Arc::clone(&issuer);
         trace::scope(async move {
             let answer = requester
                 .scope(answer(&node, caller, &issuer, &payload))
@@ -255,7 +257,8 @@ async fn write_chunk(
     send: SendStream,
     recv: RecvStream,
 ) {
-    let (mut reader, mut writer) = (BulkReader::new(recv), BulkWriter::new(send));
+    let mut reader = BulkReader::new(recv);
+    let mut writer = BulkWriter::new(send);
     let decoded = encoded_header(&mut reader).await.and_then(|(user, bytes)| {
         let (head, bytes) = rotation::split(&bytes);
         Ok((
@@ -278,7 +281,8 @@ async fn write_chunk(
 }
 
 async fn write_fragment(node: &Node, caller: Caller, send: SendStream, recv: RecvStream) {
-    let (mut reader, mut writer) = (BulkReader::new(recv), BulkWriter::new(send));
+    let mut reader = BulkReader::new(recv);
+    let mut writer = BulkWriter::new(send);
     let received = match header::<WriteFragment>(&mut reader).await {
         Ok((_, header)) => fragment::receive(node, caller, &header, &mut reader).await,
         Err(error) => Err(error),
@@ -300,7 +304,8 @@ async fn read_chunk(
     send: SendStream,
     recv: RecvStream,
 ) {
-    let (mut reader, mut writer) = (BulkReader::new(recv), BulkWriter::new(send));
+    let mut reader = BulkReader::new(recv);
+    let mut writer = BulkWriter::new(send);
     let encoded = encoded_header(&mut reader).await;
     match encoded.and_then(|(user, bytes)| Ok((user, ReadHeader::decode(&bytes)?))) {
         Ok((user, header)) => {

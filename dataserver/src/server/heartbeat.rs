@@ -88,7 +88,8 @@ fn note_metaservers(node: &Node, noted: &mut BTreeMap<OpenNumber, BTreeMap<Serve
             continue;
         }
         noted.insert(disk.open_number(), named.clone());
-        let (path, named) = (disk.path().to_owned(), named.clone());
+        let path = disk.path().to_owned();
+        let named = named.clone();
         task::spawn_blocking(move || {
             if let Err(error) = contacts::write(&path, &named) {
                 tracing::warn!("cannot save the metaserver addresses: {error}");
@@ -234,7 +235,8 @@ pub(super) async fn exchange(
     mut on_page: impl FnMut(MapDiff),
 ) -> Result<(Epoch, Keys)> {
     let unexpected = || Err(Error::malformed("unexpected reply type"));
-    let (since, body) = (heartbeat.epoch, MetaBody::Heartbeat(heartbeat));
+    let since = heartbeat.epoch;
+    let body = MetaBody::Heartbeat(heartbeat);
     let (first, keys, has_diffs) = match metaservers.call(body, ANSWER_WAIT).await? {
         MetaReply::HeartbeatDiff { map, keys } => (*map, keys, true),
         MetaReply::Heartbeat(HeartbeatReply { map, keys }) => (map.into(), keys, false),

@@ -52,7 +52,8 @@ impl Hollow {
         let cluster = endpoint.identity().name().cluster;
         let dial = Dial::new(endpoint.offering(Revision::LATEST));
         let metaservers = Metaservers::new(dial.clone(), cluster, addresses);
-        let (address, process) = (registration.address.clone(), endpoint.process());
+        let address = registration.address.clone();
+        let process = endpoint.process();
         insist(&metaservers, MetaBody::Introduce { address, process }).await?;
         encryption::is_required(&metaservers).await?;
         if registration
@@ -60,7 +61,8 @@ impl Hollow {
             .iter()
             .any(|report| report.disk.is_none())
         {
-            let (since, from) = (Epoch::ZERO, None);
+            let since = Epoch::ZERO;
+            let from = None;
             insist(&metaservers, MetaBody::Map { since, from }).await?;
             let ids = register(&metaservers, registration.clone()).await?.disks;
             for (report, id) in registration.disks.iter_mut().zip(ids) {
@@ -103,7 +105,8 @@ impl Hollow {
                 error: None,
             });
         }
-        let (node, leader) = (|| Arc::clone(&self.node), || self.metaservers.clone());
+        let node = || Arc::clone(&self.node);
+        let leader = || self.metaservers.clone();
         let endpoint = self.node.dial.endpoint();
         let rules = admission::Rules::new(endpoint.clone());
         tokio::join!(
@@ -130,7 +133,8 @@ impl Hollow {
     /// # Errors
     /// Those of the leader.
     pub async fn beat(&self, epoch: Epoch, shared: Arc<ClusterMap>) -> Result<Epoch> {
-        let (sent_at, disks) = (boot_time(), self.registration.disks.clone());
+        let sent_at = boot_time();
+        let disks = self.registration.disks.clone();
         let (epoch, keys) =
             heartbeat::exchange(&self.metaservers, Heartbeat { epoch, disks }, drop).await?;
         let is_newer = shared.epoch > self.node.membership.map().epoch;

@@ -163,7 +163,8 @@ impl Dataserver {
         // The periodic report repeats this, and shows its errors.
         drop(reports::send_classes(&node, &metaservers).await);
 
-        let (cancel, tasks) = (CancellationToken::new(), TaskTracker::new());
+        let cancel = CancellationToken::new();
+        let tasks = TaskTracker::new();
         let slots = Arc::new(Slots {
             node: Arc::clone(&node),
             metaservers: metaservers.clone(),
@@ -190,7 +191,8 @@ impl Dataserver {
         let workers = node.workers.clone();
         let renewal = certificate::keep_renewed(endpoint.clone(), metaservers.clone(), workers);
         tasks.spawn(cancel.clone().run_until_cancelled_owned(Box::pin(renewal)));
-        let (asked, ends) = (metaservers.clone(), cancel.clone());
+        let asked = metaservers.clone();
+        let ends = cancel.clone();
         tasks.spawn(admission::run(rules, Arc::clone(&node), asked, ends));
         let labels = registration(&config, address, Vec::new());
         let following = recovery::run(Arc::clone(&node), metaservers.clone(), labels);
@@ -289,7 +291,8 @@ impl Dataserver {
                 task::spawn_blocking(move || disk.stop()),
             ));
         }
-        let (until, mut result) = (tokio::time::Instant::now() + DISK_WAIT, Ok(()));
+        let until = tokio::time::Instant::now() + DISK_WAIT;
+        let mut result = Ok(());
         for (disk, stopped) in stopping {
             match tokio::time::timeout_at(until, stopped).await {
                 Ok(Ok(stopped)) => result = result.and(stopped),
@@ -309,7 +312,8 @@ async fn read_hints(config: &DataserverConfig) -> (Vec<(ServerId, String)>, Vec<
             (contacts::read(&path), recovery::saved::read(&path))
         }));
     }
-    let (mut addresses, mut incarnations) = (Vec::new(), Vec::new());
+    let mut addresses = Vec::new();
+    let mut incarnations = Vec::new();
     let until = tokio::time::Instant::now() + DISK_WAIT;
     for read in reading {
         if let Ok(Ok((noted, saved))) = tokio::time::timeout_at(until, read).await {
@@ -376,7 +380,8 @@ async fn disks(
         process,
     };
     insist(metaservers, introduction).await?;
-    let (cluster, opening) = (name.cluster, config.clone());
+    let cluster = name.cluster;
+    let opening = config.clone();
     let (mut directories, late) =
         blocking(move || Directories::open_within(&opening, cluster, DISK_WAIT)).await?;
     if encryption::is_required(metaservers).await? {
@@ -384,11 +389,13 @@ async fn disks(
             blocking(move || directories.screen_unencrypted().map(|()| directories)).await?;
     }
     if directories.has_new() {
-        let (since, from) = (Epoch::ZERO, None);
+        let since = Epoch::ZERO;
+        let from = None;
         let MetaReply::Map(map) = insist(metaservers, MetaBody::Map { since, from }).await? else {
             return Err(Error::malformed("unexpected reply type"));
         };
-        let (topology, server) = (map.topology.unwrap_or_default(), name.server_id()?);
+        let topology = map.topology.unwrap_or_default();
+        let server = name.server_id()?;
         let screen = move || {
             directories
                 .screen_new(&topology, server)
@@ -455,7 +462,8 @@ async fn refused(
 ) -> Result<BTreeMap<usize, Error>> {
     let (known, empty): (Vec<usize>, Vec<usize>) =
         (0..reports.len()).partition(|at| reports[*at].disk.is_some());
-    let (mut accepted, mut refused) = (BTreeSet::new(), BTreeMap::new());
+    let mut accepted = BTreeSet::new();
+    let mut refused = BTreeMap::new();
     for at in known.into_iter().chain(empty) {
         accepted.insert(at);
         let disks = accepted.iter().map(|at| reports[*at].clone()).collect();

@@ -24,7 +24,9 @@ pub(super) async fn run(node: Arc<Node>, disk: Disk, stop: CancellationToken) {
 }
 
 async fn tick(node: &Node, disk: &Disk) {
-    let (id, path, watchdog) = (disk.identity().disk, disk.path(), disk.watchdog());
+    let id = disk.identity().disk;
+    let path = disk.path();
+    let watchdog = disk.watchdog();
     loop {
         sleep(Duration::from_secs(1)).await;
         let before = watchdog.hung_for();
@@ -44,7 +46,8 @@ async fn time_syncs(node: &Node, disk: &Disk, stop: &CancellationToken) {
     let mut samples = Samples::default();
     let pause = || sleep(node.options().disk_timeout / SAMPLES as u32);
     while stop.run_until_cancelled(pause()).await.is_some() {
-        let (before, timed) = (disk.watchdog().completed(), disk.clone());
+        let before = disk.watchdog().completed();
+        let timed = disk.clone();
         match blocking(move || timed.time_sync()).await {
             Ok(took) => samples.add(millis(took), disk.watchdog().completed() - before),
             Err(_) => samples = Samples::default(),

@@ -59,7 +59,8 @@ impl Counters {
 
 /// Reports until it is dropped. A leader of the first release refuses the reports, which does no harm.
 pub(super) async fn run(node: Arc<Node>, metaservers: Metaservers) {
-    let (mut previous, mut encoder) = (Counters::of(&node), UpdateEncoder::default());
+    let mut previous = Counters::of(&node);
+    let mut encoder = UpdateEncoder::default();
     loop {
         let current = Counters::of(&node);
         let report = ServerReport {
@@ -182,7 +183,8 @@ pub(super) async fn repeat_classes(node: Arc<Node>, metaservers: Metaservers) {
 
 /// Reports the device class of each open disk.
 pub(super) async fn send_classes(node: &Node, metaservers: &Metaservers) -> Result<()> {
-    let (options, disks) = (node.options(), node.disks.list().into_iter());
+    let options = node.options();
+    let disks = node.disks.list().into_iter();
     let classes = disks.map(|disk| {
         (
             disk.identity().disk,

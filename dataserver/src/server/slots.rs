@@ -80,7 +80,8 @@ impl Slots {
     }
 
     fn start_workers(&self, disk: &Disk, stop: &CancellationToken) {
-        let (node, metaservers) = (|| Arc::clone(&self.node), || self.metaservers.clone());
+        let node = || Arc::clone(&self.node);
+        let metaservers = || self.metaservers.clone();
         let every = Duration::from_secs(self.config.borrow().collect_every_seconds);
         let tasks = &self.tasks;
         let repair = Box::pin(repair::run(node(), disk.clone(), metaservers()));
@@ -136,7 +137,8 @@ impl Slot {
 
     /// Runs the background work of `disk` for as long as it belongs here, and then closes it.
     async fn serve(&mut self, disk: Disk) -> Result<()> {
-        let (all, id) = (Arc::clone(&self.all), disk.identity().disk);
+        let all = Arc::clone(&self.all);
+        let id = disk.identity().disk;
         let workers = all.stop.child_token();
         all.start_workers(&disk, &workers);
         self.tried = None;
@@ -183,7 +185,8 @@ impl Slot {
     async fn wait_for_disk(&mut self) -> Result<Disk> {
         // Shows in `quarry status` why the directory is not in use.
         let mut _failure = None;
-        let (mut may_format, mut was_full) = (false, false);
+        let mut may_format = false;
+        let mut was_full = false;
         loop {
             if !self.is_configured() {
                 (_failure, self.mount_point, may_format) = (None, None, false);

@@ -67,7 +67,8 @@ impl Directories {
                 Opening::begin(&disk.path, cluster, options)?,
             );
         }
-        let (mut inspected, mut first_at) = (BTreeMap::new(), None::<Instant>);
+        let mut inspected = BTreeMap::new();
+        let mut first_at = None::<Instant>;
         while !late.is_empty() && first_at.is_none_or(|at| at.elapsed() < wait) {
             std::thread::sleep(Duration::from_millis(2));
             for (path, opening) in late.extract_if(.., |_, opening| opening.0.is_finished()) {
@@ -78,7 +79,9 @@ impl Directories {
                 inspected.insert(path, result);
             }
         }
-        let (mut found, mut broken, mut unreadable) = (Vec::new(), Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut broken = Vec::new();
+        let mut unreadable = Vec::new();
         for disk in &config.disks {
             let Some(result) = inspected.remove(&disk.path) else {
                 tracing::warn!(
@@ -370,10 +373,8 @@ pub(super) struct Opening(JoinHandle<Result<Inspection>>);
 
 impl Opening {
     pub(super) fn begin(path: &Path, cluster: ClusterId, options: DiskOptions) -> Result<Opening> {
-        let (path, thread) = (
-            path.to_owned(),
-            std::thread::Builder::new().name("disk-opener".into()),
-        );
+        let path = path.to_owned();
+        let thread = std::thread::Builder::new().name("disk-opener".into());
         let thread = thread.spawn(move || inspect(&path, cluster, options));
         thread.map(Opening).map_err(|error| {
             Error::new(Code::Overloaded, format!("cannot start a thread: {error}"))

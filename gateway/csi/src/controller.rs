@@ -61,10 +61,8 @@ fn page_len(request: &List) -> Result<u32> {
 }
 
 pub async fn create_volume(service: &Service, request: CreateVolume) -> Result<VolumeReply> {
-    let (store, id) = (
-        service.store()?,
-        Id::of_name(required("name", &request.name)?),
-    );
+    let store = service.store()?;
+    let id = Id::of_name(required("name", &request.name)?);
     check_capabilities(&request.capabilities)?;
     if !request.mutable_parameters.is_empty() {
         return Err(invalid("volume attributes classes are not supported"));
@@ -158,7 +156,8 @@ pub async fn capacity(service: &Service, _: Empty) -> Result<Capacity> {
 
 /// Never shrinks a volume, because a delayed call may arrive after a later one.
 pub async fn expand(service: &Service, request: Expand) -> Result<Capacity> {
-    let (store, id) = (service.store()?, required("volume_id", &request.id)?);
+    let store = service.store()?;
+    let id = required("volume_id", &request.id)?;
     let wanted = Size::parse(&request.capacity.unwrap_or_default())?.quota();
     let wanted = wanted.ok_or_else(|| invalid("capacity_range is required"))?;
     let _volume = service.reserve("volume", id)?;
@@ -198,7 +197,8 @@ pub async fn delete_snapshot(service: &Service, request: ById) -> Result<Empty> 
 }
 
 pub async fn list_snapshots(service: &Service, request: List) -> Result<SnapshotList> {
-    let (store, wanted) = (service.store()?, request.volume_id.as_str());
+    let store = service.store()?;
+    let wanted = request.volume_id.as_str();
     let load = |id: Id| async move {
         let found = store.find_snapshot(id.as_str()).await?;
         let found = found.filter(|(volume, _)| wanted.is_empty() || volume.as_str() == wanted);

@@ -32,10 +32,8 @@ fn is_mounted(id: &str) -> Result<bool> {
             format!("cannot read the mount table: {error}"),
         )
     };
-    let (table, end) = (
-        mount_table().map_err(failed)?,
-        format!("/volumes/{id}/data"),
-    );
+    let table = mount_table().map_err(failed)?;
+    let end = format!("/volumes/{id}/data");
     Ok(table
         .iter()
         .any(|entry| entry.is_ours() && entry.source.ends_with(&end)))
@@ -54,8 +52,10 @@ async fn is_gone(service: &Service, node: &str) -> Result<bool> {
 
 /// Returns a volume if this node may use it in the access mode `mode`.
 pub async fn admit(service: &Service, id: &str, mode: i32, writes: bool) -> Result<Volume> {
-    let (store, node) = (service.store()?, &node(service)?.id);
-    let (volume, is_exclusive) = (store.volume(id).await?, is_exclusive(mode, writes));
+    let store = service.store()?;
+    let node = &node(service)?.id;
+    let volume = store.volume(id).await?;
+    let is_exclusive = is_exclusive(mode, writes);
     if (is_exclusive || writes)
         && let Some(owner) = store.other_owner(&volume, node).await?
     {
@@ -74,7 +74,8 @@ pub async fn admit(service: &Service, id: &str, mode: i32, writes: bool) -> Resu
 /// Gives up a volume that is no longer mounted here. After an error, the kubelet repeats its call.
 pub async fn release(service: &Service, id: &str) -> Result<()> {
     let work = async {
-        let (store, is_mounted) = (service.store()?, is_mounted(id)?);
+        let store = service.store()?;
+        let is_mounted = is_mounted(id)?;
         match store.find_volume(id).await? {
             Some(volume) if !is_mounted => store.release(&volume, &node(service)?.id).await,
             _ => Ok(()),
@@ -99,7 +100,8 @@ async fn try_release_leftovers(service: &Service) -> Result<()> {
     let Some(node) = &service.node else {
         return Ok(());
     };
-    let (store, mut token) = (service.store()?, String::new());
+    let store = service.store()?;
+    let mut token = String::new();
     let leftover = |id: Id| async move {
         let Some(volume) = store.find_volume(id.as_str()).await? else {
             return Ok(None);

@@ -205,10 +205,8 @@ pub async fn unstage(service: &Service, request: AtPath) -> Result<Empty> {
 pub async fn statistics(service: &Service, request: AtPath) -> Result<UsageReply> {
     const BYTES: i32 = 1;
     const INODES: i32 = 2;
-    let (id, path) = (
-        required("volume_id", &request.id)?,
-        required("volume_path", &request.path)?,
-    );
+    let id = required("volume_id", &request.id)?;
+    let path = required("volume_path", &request.path)?;
     // During an outage this fails, before a thread could block on the mount.
     let volume = service.store()?.volume(id).await?;
     if !at(path, mounted_at)

@@ -22,7 +22,8 @@ const REPLACEMENT: &[u8] = b"\x83\x86\x04\x0d/Registration";
 
 /// Returns the connection with replaced headers.
 pub fn repaired(stream: UnixStream) -> impl AsyncRead + AsyncWrite + Unpin {
-    let ((requests, replies), (sink, source)) = (stream.into_split(), tokio::io::duplex(4_096));
+    let (requests, replies) = stream.into_split();
+    let (sink, source) = tokio::io::duplex(4_096);
     tokio::spawn(copy_frames(requests, sink));
     tokio::io::join(source, replies)
 }

@@ -66,7 +66,8 @@ impl Service {
     pub async fn serve(self, endpoint: UnixListener, registry: Option<UnixListener>) {
         let service = Arc::new(self);
         // The set ends the task together with this future.
-        let (mut tasks, own) = (tokio::task::JoinSet::new(), Arc::clone(&service));
+        let mut tasks = tokio::task::JoinSet::new();
+        let own = Arc::clone(&service);
         tasks.spawn(async move { exclusive::release_leftovers(&own).await });
 
         loop {
@@ -109,7 +110,8 @@ trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
 fn spawn_connection(service: &Arc<Service>, stream: Box<dyn Stream>) {
-    let (service, stream) = (Arc::clone(service), TokioIo::new(stream));
+    let service = Arc::clone(service);
+    let stream = TokioIo::new(stream);
     // A call has its own task, so that a long clone goes on after its caller has timed out.
     let answer = hyper::service::service_fn(move |request| {
         tokio::spawn(route(Arc::clone(&service), request))

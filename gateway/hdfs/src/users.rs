@@ -55,8 +55,10 @@ pub(crate) struct Directory {
 impl Directory {
     pub fn new(registry: Registry) -> Directory {
         let accounts = &registry.accounts;
-        let (mut owners, mut groups) = (Names::default(), Names::default());
-        let (mut by_name, mut by_uid) = (HashMap::new(), HashMap::new());
+        let mut owners = Names::default();
+        let mut groups = Names::default();
+        let mut by_name = HashMap::new();
+        let mut by_uid = HashMap::new();
         for group in &accounts.groups {
             groups.add(group.gid, &group.name);
         }

@@ -142,7 +142,8 @@ impl Volumes {
 
     /// Takes the writer's lock, after waiting for another writer to leave.
     async fn open_for_writing(&self, path: &[u8]) -> Result<Volume> {
-        let (started, mut backoff) = (Instant::now(), ATTACH_BACKOFF);
+        let started = Instant::now();
+        let mut backoff = ATTACH_BACKOFF;
         loop {
             match self.client.open_volume(path, VolumeAccess::Write).await {
                 Err(error)

@@ -148,7 +148,8 @@ impl Session {
             permits,
         } = received;
         let started = Instant::now();
-        let (device, extensions) = (&self.attachment.device, self.attachment.extensions);
+        let device = &self.attachment.device;
+        let extensions = self.attachment.extensions;
         let mut command = request.command(device.export(), extensions);
         if command == Ok(Command::Write) {
             let written = device.write(request.offset, payload);
@@ -192,8 +193,10 @@ impl Session {
 
     /// Executes a command. The volume already has the data of a write.
     async fn finish(&self, request: Request, command: Command) -> Result<Answer, Error> {
-        let (device, metrics) = (&self.attachment.device, &self.gateway.metrics);
-        let (offset, len) = (request.offset, u64::from(request.len));
+        let device = &self.attachment.device;
+        let metrics = &self.gateway.metrics;
+        let offset = request.offset;
+        let len = u64::from(request.len);
         let must_be_durable = request.has_fua() || self.gateway.write_through;
         let must_flush = match command {
             Command::Read => {
@@ -226,7 +229,8 @@ impl Session {
     }
 
     fn record(&self, request: Request, started: Instant, result: &Result<Answer, Failure>) {
-        let (op, failure) = (request.name(), result.as_ref().err());
+        let op = request.name();
+        let failure = result.as_ref().err();
         let errno = failure.map(|failure| failure.errno.name().to_owned());
         let requests = &self.gateway.metrics.requests;
         requests.observe(op, started.elapsed(), errno);

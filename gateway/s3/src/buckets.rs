@@ -114,7 +114,8 @@ async fn scan(
     };
     let path = [context.root(), b"/".as_slice()].concat();
     let root = context.client.stat(&path).await.map_err(failed)?.inode;
-    let (mut buckets, mut after) = (Vec::new(), after.map(String::into_bytes));
+    let mut buckets = Vec::new();
+    let mut after = after.map(String::into_bytes);
     while buckets.len() < count {
         let page = context
             .client
@@ -315,7 +316,9 @@ async fn tree_page(context: &Context, bucket: &str, from: Vec<u8>) -> S3Result<K
 /// Fails with `BucketNotEmpty` unless everything in the bucket is a leftover.
 async fn check_no_objects(context: &Context, bucket: &str) -> S3Result<()> {
     // The size of a directory is the number of its entries, which reveals those that a listing leaves out.
-    let (mut listed, mut nested, mut top) = (0, 0, 0);
+    let mut listed = 0;
+    let mut nested = 0;
+    let mut top = 0;
     let mut next = Some(Vec::new());
     while let Some(from) = next {
         let page = tree_page(context, bucket, from).await?;

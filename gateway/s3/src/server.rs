@@ -68,7 +68,8 @@ impl Server {
             metrics: Metrics::new(),
             stop: Stop::new(),
         });
-        let (stop, shared) = (&gateway.stop, Arc::clone(&gateway));
+        let stop = &gateway.stop;
+        let shared = Arc::clone(&gateway);
         let refreshing = async move { Box::pin(shared.keys.keep_current()).await };
         stop.spawn_cancellable("s3 keys", refreshing);
         let watched = Arc::clone(&gateway);

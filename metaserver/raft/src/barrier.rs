@@ -162,7 +162,9 @@ impl Quorum {
         let mut asked = JoinSet::new();
         for (_, id) in nearest.get(..voters.len() / 2)? {
             let address = members.membership().get_node(id)?.addr.clone();
-            let (network, shard, to) = (self.network.clone(), self.shard, server_id(*id));
+            let network = self.network.clone();
+            let shard = self.shard;
+            let to = server_id(*id);
             let call = RaftCall::Append(AppendEntriesRequest {
                 vote,
                 prev_log_id: None,

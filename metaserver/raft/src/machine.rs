@@ -150,10 +150,8 @@ impl Machine {
         received: &SnapshotCopy,
     ) -> Result<()> {
         let copy = self.shared.kv.open_copy(&received.copy_dir())?;
-        let (applied, members) = (
-            read_applied(copy.as_ref())?,
-            read_membership(copy.as_ref())?,
-        );
+        let applied = read_applied(copy.as_ref())?;
+        let members = read_membership(copy.as_ref())?;
         if meta.last_log_id.is_some()
             && (applied, &members) == (meta.last_log_id, &meta.last_membership)
         {

@@ -142,7 +142,8 @@ impl Raft {
     pub(crate) async fn ask_progress(&self) -> Vec<(ServerId, RaftProgress)> {
         let mut asked = tokio::task::JoinSet::new();
         for (id, address) in self.others() {
-            let (network, shard) = (self.network.clone(), self.shard);
+            let network = self.network.clone();
+            let shard = self.shard;
             asked.spawn(async move {
                 let call = network.call(shard, id, &address, RaftCall::Standing, PROGRESS_TIMEOUT);
                 match call.await {
@@ -217,7 +218,8 @@ impl Raft {
     pub async fn find_group(&self) -> Option<ServerId> {
         let mut asked = tokio::task::JoinSet::new();
         for (id, address) in self.others() {
-            let (network, shard) = (self.network.clone(), self.shard);
+            let network = self.network.clone();
+            let shard = self.shard;
             asked.spawn(async move {
                 let call = network.call(shard, id, &address, RaftCall::Members, PROGRESS_TIMEOUT);
                 (id, call.await)

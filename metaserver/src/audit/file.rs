@@ -80,7 +80,8 @@ impl LogFile {
         // A shorter file has replaced the one that the offset belongs to.
         let offset = if offset <= self.size()? { offset } else { 0 };
         reader.seek(SeekFrom::Start(offset))?;
-        let (mut last, mut bytes) = (None, Vec::new());
+        let mut last = None;
+        let mut bytes = Vec::new();
         loop {
             bytes.clear();
             (&mut reader)

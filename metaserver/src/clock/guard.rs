@@ -173,7 +173,9 @@ impl Guard {
 
     /// Counts the votes of a poll. Returns by how many nanoseconds the cluster's time stepped.
     pub fn handle_poll(&mut self, reading: Reading, poll: &Poll) -> i64 {
-        let (now, own, before) = (reading.elapsed, reading.origin(), self.origin);
+        let now = reading.elapsed;
+        let own = reading.origin();
+        let before = self.origin;
         self.polled_at = Some(now);
         let Some(wait) = poll.wait() else {
             if self.agrees_with(own) {

@@ -39,7 +39,8 @@ pub(super) fn differing<K: Copy + Ord, V: PartialEq>(
     one: &BTreeMap<K, V>,
     other: &BTreeMap<K, V>,
 ) -> BTreeSet<K> {
-    let (mut keys, mut others) = (BTreeSet::new(), other.iter().peekable());
+    let mut keys = BTreeSet::new();
+    let mut others = other.iter().peekable();
     for (key, value) in one {
         while let Some((missing, _)) = others.next_if(|(next, _)| *next < key) {
             keys.insert(*missing);

@@ -132,7 +132,8 @@ pub(super) fn copies(redundancy: Redundancy, row: &Row, up: impl Fn(DiskId) -> b
 /// The predecessor of a backfilling member counts, so a move lowers nothing. But a group is readable only through k of
 /// its members.
 fn fragment_copies(scheme: Scheme, row: &Row, up: impl Fn(DiskId) -> bool) -> usize {
-    let (mut on_members, mut on_holders) = (0, 0);
+    let mut on_members = 0;
+    let mut on_holders = 0;
     for (position, member) in row.members.iter().enumerate() {
         let Some(member) = member else { continue };
         let source = match member.state {

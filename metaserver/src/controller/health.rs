@@ -103,7 +103,8 @@ struct LastHeartbeat {
 impl LastHeartbeat {
     fn now(before: Option<&LastHeartbeat>, disks: Vec<DiskReport>, at: Instant) -> LastHeartbeat {
         let rate = |report: &DiskReport| {
-            let (disk, before) = (report.disk?, before?);
+            let disk = report.disk?;
+            let before = before?;
             let mut reports = before.disks.iter();
             let last = reports.find(|last| last.disk == Some(disk))?;
             let millis = at.saturating_duration_since(before.at).as_millis().max(1) as u64;
@@ -267,7 +268,8 @@ impl Health {
                 self.handle(disk, event, now);
             }
         }
-        let (before, id) = (self.heard.get(&server), |report: &DiskReport| report.disk);
+        let before = self.heard.get(&server);
+        let id = |report: &DiskReport| report.disk;
         if before.is_none_or(|before| before.disks.iter().map(id).ne(disks.iter().map(id))) {
             self.quiet = None;
         }
@@ -454,7 +456,8 @@ impl Health {
     }
 
     fn many_are_down_among(&self, map: &ClusterMap, counts: &dyn Fn(DiskId) -> bool) -> bool {
-        let (mut all, mut down) = (0u32, 0u32);
+        let mut all = 0u32;
+        let mut down = 0u32;
         let mut hosts_down: BTreeSet<&str> = BTreeSet::new();
         // For each rack: its hosts, and whether any of its disks is not down.
         let mut racks: BTreeMap<&str, (BTreeSet<&str>, bool)> = BTreeMap::new();
@@ -499,7 +502,8 @@ impl Health {
         let reports = self.heard.values().flat_map(|heard| &heard.disks);
         // Skip disks that are not up: their last report may never improve.
         let is_up = |disk: DiskId| self.liveness(disk) == DiskLiveness::Up;
-        let (mut all, mut missing) = (0, 0);
+        let mut all = 0;
+        let mut missing = 0;
         for report in reports.filter(|report| report.disk.is_some_and(is_up)) {
             let DiskReport { total, free, .. } = *report;
             all += total;

@@ -85,7 +85,8 @@ impl Machines {
 
     /// The dataservers of each machine.
     fn dataservers_by_machine(&self, topology: &Topology) -> Vec<Vec<ServerId>> {
-        let (mut all, machine) = (BTreeMap::<u64, Vec<ServerId>>::new(), self.machine());
+        let mut all = BTreeMap::<u64, Vec<ServerId>>::new();
+        let machine = self.machine();
         for (server, (id, _)) in self
             .dataservers
             .iter()

@@ -145,7 +145,8 @@ impl Planner {
             up: Placer::new(&map.topology, pool, &is_up),
             last_resort: Placer::new(&map.topology, pool, &answers),
         };
-        let (plan, mut rows) = (self.pools.entry(pool.0).or_default(), Vec::new());
+        let plan = self.pools.entry(pool.0).or_default();
+        let mut rows = Vec::new();
         while rows.len() < ROWS_PER_COMMAND
             && let Some(pg) = plan.stale.pop_first()
         {
@@ -212,7 +213,8 @@ impl Planner {
             }
         }
         moves.sort_by_key(|(is_drain, ..)| !is_drain);
-        let (mut chosen, mut rows) = (None, Vec::new());
+        let mut chosen = None;
+        let mut rows = Vec::new();
         for (is_drain, pool, pg, members) in moves {
             if rows.len() == ROWS_PER_COMMAND || chosen.is_some_and(|id| id != pool.0) {
                 break;
@@ -271,7 +273,8 @@ impl<'a> Group<'a> {
         target: &'a [Option<DiskId>],
         liveness: &'a dyn Fn(DiskId) -> DiskLiveness,
     ) -> Group<'a> {
-        let (topology, row) = (&map.topology, row_of(map, pool.0, pg));
+        let topology = &map.topology;
+        let row = row_of(map, pool.0, pg);
         Group {
             topology,
             pool,

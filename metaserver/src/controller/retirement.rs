@@ -291,7 +291,8 @@ fn check_hosts_of(
     leaving: &BTreeSet<DiskId>,
     up: &dyn Fn(DiskId) -> bool,
 ) -> Result<()> {
-    let (rules, members) = (Rules::of(pool), pool.redundancy.members());
+    let rules = Rules::of(pool);
+    let members = pool.redundancy.members();
     let own = || topology.disks.iter().filter(|(id, _)| rules.allows(**id));
     // The departure of another class's disks does not concern this pool.
     if !leaving.is_empty() && !leaving.iter().any(|disk| rules.allows(*disk)) {

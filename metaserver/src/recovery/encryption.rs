@@ -150,7 +150,8 @@ impl Keyring {
 
     /// The cipher of the file at `path`. Blocks.
     pub(super) fn unlock(&self, path: &Path, envelope: &Envelope) -> Result<Cipher> {
-        let (shown, PublicKey { salt, point }) = (path.display(), envelope.recipient);
+        let shown = path.display();
+        let PublicKey { salt, point } = envelope.recipient;
         let secret = match &self.0 {
             Keys::None => {
                 let text = format!(

@@ -115,7 +115,9 @@ pub(super) fn next_block(
     let Some(family) = Family::ALL.get(usize::from(at.family)).copied() else {
         return Ok(None);
     };
-    let (mut block, mut len, mut rest) = (Block::new(family), 0, None);
+    let mut block = Block::new(family);
+    let mut len = 0;
+    let mut rest = None;
     state.scan(family, &at.key, None, &mut |key, value| {
         len += key.len() + value.len();
         if len > len_max && block.count() > 0 {

@@ -142,7 +142,8 @@ impl Reader {
         visit: impl Fn(ShardId, &Block) -> Result<()> + Sync,
     ) -> Result<Summary> {
         let (mut reader, header) = Reader::open(path, keys)?;
-        let (mut shard, mut records) = (ShardId::FIRST, 0);
+        let mut shard = ShardId::FIRST;
+        let mut records = 0;
         loop {
             match reader.frame()? {
                 Frame::Block(name, parts) if name == COMPRESSED => {

@@ -135,7 +135,8 @@ impl FrameReader {
             frames: 0,
             is_cut_off: false,
         };
-        let (shown, [magic @ .., version]) = (path.display(), reader.array::<5>()?);
+        let shown = path.display();
+        let [magic @ .., version] = reader.array::<5>()?;
         if magic != kind.magic {
             let text = format!(
                 "{shown} is not a Quarry {}: expected a file that 'quarry metaserver checkpoint' wrote",
@@ -183,7 +184,8 @@ impl FrameReader {
     }
 
     pub fn damaged(&self, what: &str) -> Error {
-        let (Kind { noun, remedy, .. }, shown) = (self.kind, self.path.display());
+        let Kind { noun, remedy, .. } = self.kind;
+        let shown = self.path.display();
         let text = format!(
             "the {noun} {shown} is damaged ({what}, near byte {}): {remedy}",
             self.offset

@@ -107,7 +107,8 @@ async fn write_incarnation(source: &Source, plan: &RestorePlan, dir: &Path) -> R
         // Versions that were ahead of the clock may have stayed ahead.
         let last = export::last_version(&*state)?;
         let lead = last.0.saturating_sub(header.taken_at.micros());
-        let (version, salt) = (Version(now.micros().saturating_add(lead)), rand::random());
+        let version = Version(now.micros().saturating_add(lead));
+        let salt = rand::random();
         let begin = match shard {
             ShardId::FIRST => Action::Recovery(Change::Restore(Restore {
                 incarnation,

@@ -74,7 +74,9 @@ pub(crate) fn frame(
     if parts.is_empty() {
         return (codec::encode(&Frame::End(at.records)).into(), None);
     }
-    let (mut blocks, mut unfinished, mut len) = (Vec::new(), Vec::new(), 0);
+    let mut blocks = Vec::new();
+    let mut unfinished = Vec::new();
+    let mut len = 0;
     for (position, part) in parts {
         match part {
             None => at.records = at.records.saturating_add(position.records),

@@ -159,7 +159,8 @@ impl Source {
             return Err(empty());
         }
         if header.cluster != authority.cluster() {
-            let (own, other) = (header.cluster, authority.cluster());
+            let own = header.cluster;
+            let other = authority.cluster();
             return Err(refuse(format!(
                 "belongs to cluster {own}, but the CA file to cluster {other}: use its own CA file"
             )));
@@ -208,7 +209,8 @@ impl Source {
 
     /// Creates the states of `count` shards in a metaserver's directory, and writes all records to them durably. Blocks.
     pub(super) fn load_into(&self, dir: &Path, count: u32) -> Result<Vec<Arc<dyn Kv>>> {
-        let (resources, mut targets) = (Resources::from(RocksOptions::default()), Vec::new());
+        let resources = Resources::from(RocksOptions::default());
+        let mut targets = Vec::new();
         for shard in 0..count {
             let dir = shard_dir(dir, ShardId(shard));
             quarry_common::durable::create_directory(&dir)
@@ -292,7 +294,8 @@ fn copy_tree(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir(to).map_err(|error| failed("create", to, error))?;
     for entry in fs::read_dir(from).map_err(|error| failed("list", from, error))? {
         let entry = entry.map_err(|error| failed("list", from, error))?;
-        let (source, target) = (entry.path(), to.join(entry.file_name()));
+        let source = entry.path();
+        let target = to.join(entry.file_name());
         let is_table = source
             .extension()
             .is_some_and(|extension| extension == "sst");

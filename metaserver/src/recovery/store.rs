@@ -187,7 +187,8 @@ fn directory_of(checkpoint: &Summary) -> &Path {
 /// The scheduled checkpoints next to `newest`, with their times. A file counts only if both its name and its label say
 /// that it is a checkpoint of the same cluster, and it is not newer.
 fn scheduled_until(newest: &Summary) -> Result<Vec<(PathBuf, Nanos)>> {
-    let (own, dir) = (&newest.header, directory_of(newest));
+    let own = &newest.header;
+    let dir = directory_of(newest);
     let mut scheduled = Vec::new();
     for name in names(dir, &prefix(own.cluster))? {
         let path = dir.join(&name);

@@ -57,7 +57,8 @@ pub async fn lead(
     lead: watch::Sender<LeaderStatus>,
     stop: Stop,
 ) {
-    let (shard, mut leading) = (service.shard(), service.consensus.leading());
+    let shard = service.shard();
+    let mut leading = service.consensus.leading();
     while !stop.is_stopped() {
         let begun = tokio::select! {
             () = stop.stopped() => return,

@@ -36,7 +36,8 @@ struct Metaserver {
 impl Source for Metaserver {
     fn collect(&self) -> BoxFuture<'_, Samples> {
         Box::pin(async move {
-            let (service, mut samples) = (&*self.service, Samples::default());
+            let service = &*self.service;
+            let mut samples = Samples::default();
             let leads = service.check_leading().is_ok();
             let mut out = samples.series();
             let mut out = out.with("server", self.server);
@@ -120,7 +121,9 @@ pub(super) fn collect_schedules(
     service: &ShardService,
     out: &mut Series<'_>,
 ) -> quarry_common::Result<()> {
-    let (mut ok, mut failed, mut paused) = (0u64, 0u64, 0u64);
+    let mut ok = 0u64;
+    let mut failed = 0u64;
+    let mut paused = 0u64;
     for (_, _, schedule) in schedules::schedules(&*service.kv, None)? {
         match (schedule.paused, schedule.failed) {
             (true, _) => paused += 1,

@@ -59,7 +59,8 @@ async fn completed(
     deadline: Instant,
 ) -> Option<QuotaStatus> {
     if status.spans_shards {
-        let (view, dir) = (View::Live, status.dir);
+        let view = View::Live;
+        let dir = status.dir;
         let read = Read::Usage { view, dir };
         let Ok(Ok(ReadReply::Usage {
             bytes,

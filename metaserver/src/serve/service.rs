@@ -227,7 +227,8 @@ impl ShardService {
     pub(crate) fn load_map(&self) -> Result<()> {
         blocking(|| {
             let _one = lock(&self.loading);
-            let (view, older) = (self.kv.view(), self.map());
+            let view = self.kv.view();
+            let older = self.map();
             *write_lock(&self.capability_key) = rotation::signing_key(&*view)?;
             if map_state::epoch(&*view)? > older.epoch {
                 let map = Arc::new(journal::reload(&*view, &older)?);

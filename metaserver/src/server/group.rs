@@ -88,7 +88,8 @@ impl Group {
             Some(first) => first.clock_for_other_shard(),
             None => ClusterClock::open(&*kv)?,
         });
-        let (entry_clock, raised) = (Arc::clone(&clock), Arc::clone(alarm));
+        let entry_clock = Arc::clone(&clock);
+        let raised = Arc::clone(alarm);
         let options = RaftOptions {
             clock: Arc::new(move || entry_clock.entry_time().micros()),
             network: setup.network(endpoint),
@@ -134,8 +135,10 @@ impl Group {
         setup: &Setup,
         stop: &Stop,
     ) -> Result<watch::Receiver<LeaderStatus>> {
-        let (service, raft) = (|| Arc::clone(&self.service), || Arc::clone(&self.raft));
-        let (shard, workers) = (self.service.shard(), &self.service.workers);
+        let service = || Arc::clone(&self.service);
+        let raft = || Arc::clone(&self.raft);
+        let shard = self.service.shard();
+        let workers = &self.service.workers;
         self.service.update_admission()?;
         stop.spawn_cancellable("admission", follow_admission(service()));
         let (leads, led) = watch::channel(LeaderStatus::No);
@@ -158,10 +161,8 @@ impl Group {
         stop.spawn_cancellable("log retention", service().keep_log_for_archive());
         stop.spawn_cancellable("clock", keep_time(service()));
         stop.spawn_cancellable("metrics", publish_metrics(service(), raft(), setup.server));
-        let (worker, member) = (
-            workers.register("peers", Pace::Every(CHECK_PEERS_EVERY)),
-            raft(),
-        );
+        let worker = workers.register("peers", Pace::Every(CHECK_PEERS_EVERY));
+        let member = raft();
         stop.spawn_cancellable("peers", async move { member.watch_peers(worker).await });
         if let Some(audit) = self.audit.clone() {
             let worker = workers.register("audit log", Pace::Every(CHECK_AUDIT_EVERY));

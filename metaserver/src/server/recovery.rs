@@ -100,7 +100,8 @@ impl Recovery<'_> {
     }
 
     async fn wait_for_space(&mut self, error: &Error, delay: Duration) {
-        let (dir, server) = (&self.replica.dir, self.setup.server);
+        let dir = &self.replica.dir;
+        let server = self.setup.server;
         let space = DiskSpace::of(dir).map_or(String::new(), |space| format!(" ({space})"));
         let reason = format!(
             "metaserver {server} is out of space: {error}{space}; it resumes by itself when {} MiB are free",
@@ -140,7 +141,8 @@ impl Recovery<'_> {
 
     /// Checks the files, and sets a damaged snapshot aside if the rest is intact.
     fn find_damage(&self, verified_len: usize) -> Result<Option<Error>> {
-        let (dir, identity) = (&self.replica.dir, &self.setup.identity);
+        let dir = &self.replica.dir;
+        let identity = &self.setup.identity;
         // Another shard may be new to a metaserver that has run. Its empty log does not vote either way.
         if self.replica.shard == ShardId::FIRST && self.setup.has_run && !has_state(dir) {
             let text = format!("the files in {} have disappeared", dir.display());
@@ -193,7 +195,8 @@ impl Recovery<'_> {
 
     /// Waits until the other members can supply the state, and then sets the damaged files aside.
     async fn rebuild(&mut self, damage: &Error) -> Result<()> {
-        let (dir, server) = (&self.replica.dir, self.setup.server);
+        let dir = &self.replica.dir;
+        let server = self.setup.server;
         let owner = match self.replica.shard {
             ShardId::FIRST => format!("metaserver {server}"),
             shard => format!("shard {shard} on metaserver {server}"),

@@ -168,7 +168,8 @@ impl Hosted {
 
     /// Whether the replica has no files, belongs to a cancelled shard, or is no member according to the shard's leader.
     async fn is_unneeded(&self) -> bool {
-        let (first, own) = (&self.hosting.first, self.hosting.setup.server);
+        let first = &self.hosting.first;
+        let own = self.hosting.setup.server;
         if !self.dir.exists() {
             return true;
         }
@@ -201,7 +202,8 @@ impl Hosted {
         if let Err(error) = stopped {
             tracing::warn!(shard = %self.shard, %error, "the replica did not stop cleanly");
         }
-        let (service, began) = (Arc::downgrade(&group.service), Instant::now());
+        let service = Arc::downgrade(&group.service);
+        let began = Instant::now();
         drop(group);
         while service.strong_count() > 0 && began.elapsed() < CLOSE_TIMEOUT {
             if !stop.sleep(CHECK_EVERY).await {
@@ -231,7 +233,8 @@ impl Hosted {
                 Ok(group) => return Some(group),
                 Err(error) => error,
             };
-            let (server, shard) = (self.hosting.setup.server, self.shard);
+            let server = self.hosting.setup.server;
+            let shard = self.shard;
             standby.explain(format!(
                 "metaserver {server} cannot start shard {shard}: {error}"
             ));

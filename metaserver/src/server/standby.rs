@@ -26,10 +26,12 @@ impl Standby {
     pub(super) fn start(endpoint: &Endpoint, reason: String) -> Standby {
         let (reason, reasons) = watch::channel(reason);
         let stop = Stop::new();
-        let (endpoint, tasks) = (endpoint.clone(), stop.clone());
+        let endpoint = endpoint.clone();
+        let tasks = stop.clone();
         stop.spawn_cancellable("standby", async move {
             while let Some(connection) = endpoint.accept().await {
-                let (reasons, stop) = (reasons.clone(), tasks.clone());
+                let reasons = reasons.clone();
+                let stop = tasks.clone();
                 tasks.spawn("connection", async move {
                     tokio::select! {
                         () = refuse_streams(&connection, reasons, &stop) => {}

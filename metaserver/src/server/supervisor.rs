@@ -154,12 +154,14 @@ impl Attempts {
     }
 
     fn repeat(&mut self) -> Result<()> {
-        let (mut cause, mut failures) = (Cause::Start, 0u32);
+        let mut cause = Cause::Start;
+        let mut failures = 0u32;
         loop {
             let mut builder = tokio::runtime::Builder::new_multi_thread();
             let runtime = quarry_common::threads::build(&mut builder);
             let runtime = runtime.map_err(|error| no_threads().with_source(error))?;
-            let (began, mut lock) = (Instant::now(), None);
+            let began = Instant::now();
+            let mut lock = None;
             let delay = DELAY_STEP * failures.saturating_sub(1).min(FAILURES_MAX);
             let outcome = runtime.block_on(Box::pin(self.attempt(cause, delay, &mut lock)));
             runtime.shutdown_timeout(HALT_TIMEOUT);
@@ -196,7 +198,8 @@ impl Attempts {
             Ok(endpoint) => endpoint,
             Err(error) => return Outcome::Refused(error),
         };
-        let (address, started) = (self.setup.config.listen, &mut self.started);
+        let address = self.setup.config.listen;
+        let started = &mut self.started;
         let verifies_all = matches!(cause, Cause::Failed);
         let replica = self.setup.first_replica();
         let recovery = Recovery {
@@ -269,7 +272,8 @@ impl Attempts {
             }
         };
         self.setup.has_run = true;
-        let (address, started) = (self.setup.config.listen, &mut self.started);
+        let address = self.setup.config.listen;
+        let started = &mut self.started;
         let starting = async {
             if let Some(leading) = leading.as_mut().filter(|_| started.is_some())
                 && let Err(error) = wait_until_leading(leading).await

@@ -59,7 +59,8 @@ impl Verifier {
         let verifier = Arc::new(self);
         let hook = test_hooks::value("VERIFY_SECONDS").and_then(|text| text.parse().ok());
         let rest_min = hook.map_or(REST_MIN, Duration::from_secs);
-        let (mut rest, mut failures) = (rest_min, 0);
+        let mut rest = rest_min;
+        let mut failures = 0;
         while verifier.stop.sleep(rest).await {
             let began = Instant::now();
             let passing = Arc::clone(&verifier);
@@ -84,7 +85,8 @@ impl Verifier {
 
     fn pass(&self) -> Result<()> {
         let began = Instant::now();
-        let (mut done, mut checked) = (0, 0);
+        let mut done = 0;
+        let mut checked = 0;
         let mut pace = |len: usize| {
             done += len as u64;
             if done - checked >= STEP_LEN {

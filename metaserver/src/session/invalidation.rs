@@ -245,7 +245,8 @@ impl InvalidationTable {
         for watch in take(&mut self.watches).into_values() {
             watch.wake.notify_one();
         }
-        let (last, changed) = (self.last, self.changed);
+        let last = self.last;
+        let changed = self.changed;
         self.live = 0;
         self.reclaim(0);
         *self = InvalidationTable {
@@ -465,7 +466,9 @@ impl InvalidationTable {
     pub fn finish(&mut self, request: Request, shown: &[Shown<'_>]) -> Option<Watched> {
         let in_flight = self.in_flight.get_mut(&request)?;
         in_flight.askers -= 1;
-        let (watch, ran_at, here) = (in_flight.watch, in_flight.ran_at, in_flight.here.clone());
+        let watch = in_flight.watch;
+        let ran_at = in_flight.ran_at;
+        let here = in_flight.here.clone();
         let left = take(&mut in_flight.left);
         if in_flight.askers == 0 {
             self.in_flight.remove(&request);

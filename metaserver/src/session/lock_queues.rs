@@ -198,7 +198,8 @@ impl LockQueues {
         if request.lock.kind == LockKind::Whole {
             return Ok(false);
         }
-        let (mut next, mut seen) = (vec![*request], HashSet::new());
+        let mut next = vec![*request];
+        let mut seen = HashSet::new();
         while let Some(one) = next.pop() {
             let wanted = one.lock.held();
             for lock in held(one.line())? {

@@ -144,7 +144,8 @@ pub fn read_all<T>(
     prefix: &[u8],
     mut read: impl FnMut(&[u8], &[u8]) -> Result<T>,
 ) -> Result<Vec<T>> {
-    let (mut all, to) = (Vec::new(), after_prefix(prefix));
+    let mut all = Vec::new();
+    let to = after_prefix(prefix);
     try_scan(state, family, prefix, to.as_deref(), |key, value| {
         all.push(read(key, value)?);
         Ok(ControlFlow::Continue(()))
@@ -154,7 +155,8 @@ pub fn read_all<T>(
 
 /// The first key that begins with `prefix`.
 pub fn first_key(state: &dyn KvRead, family: Family, prefix: &[u8]) -> Result<Option<Vec<u8>>> {
-    let (mut found, to) = (None, after_prefix(prefix));
+    let mut found = None;
+    let to = after_prefix(prefix);
     state.scan(family, prefix, to.as_deref(), &mut |key, _| {
         found = Some(key.to_vec());
         ControlFlow::Break(())

@@ -214,7 +214,8 @@ fn a_write_buffer_behaves_as_an_ordered_map() {
         ..Config::default()
     };
     let play = |steps: Vec<Step>| {
-        let (kv, mut model) = (Memory::new(), Model::new());
+        let kv = Memory::new();
+        let mut model = Model::new();
         let buffer = WriteBuffer::new(&kv);
         for step in steps {
             let mut batch = Batch::new();

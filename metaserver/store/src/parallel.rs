@@ -8,7 +8,8 @@ pub fn in_parallel<I: Send, T: Send>(
     items: impl IntoIterator<Item = I>,
     work: impl Fn(I) -> Result<T> + Sync,
 ) -> Result<Vec<T>> {
-    let (mut items, work) = (items.into_iter(), &work);
+    let mut items = items.into_iter();
+    let work = &work;
     let first = items.next();
     thread::scope(|scope| {
         let others =

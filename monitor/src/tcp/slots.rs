@@ -65,7 +65,8 @@ impl Slots {
                 pending.find(|(_, (from, _))| !is_address_full || *from == address)?;
             table.remove(oldest);
         }
-        let (id, evicted) = (table.next_id, CancellationToken::new());
+        let id = table.next_id;
+        let evicted = CancellationToken::new();
         table.next_id += 1;
         table.open.insert(id, address);
         *table.per_address.entry(address).or_insert(0) += 1;

@@ -82,14 +82,16 @@ impl DirCache {
         let kept = state.take_closed(dir);
         let kept = kept.and_then(|(stamp, entries)| (stamp == now).then_some(entries));
         let pages = kept.clone().map(|kept| ListingState::Whole(now, kept));
-        let (cache, pages) = (self.clone(), pages.unwrap_or(ListingState::None));
+        let cache = self.clone();
+        let pages = pages.unwrap_or(ListingState::None);
         state.claimed.insert(dir, pages);
         Some((Claim { cache, dir }, kept))
     }
 
     /// Continues the claim of an earlier process. The caller must invalidate the pages.
     pub fn inherit(self: &Arc<Self>, dir: InodeId) -> Claim {
-        let (cache, pages) = (self.clone(), ListingState::Filling(None));
+        let cache = self.clone();
+        let pages = ListingState::Filling(None);
         self.state().claimed.insert(dir, pages);
         Claim { cache, dir }
     }

@@ -201,7 +201,8 @@ impl MountState {
                 open.file.clone()
             }
             None => {
-                let (number, want) = (self.inodes.number(inode), AccessMask::WRITE);
+                let number = self.inodes.number(inode);
+                let want = AccessMask::WRITE;
                 self.check_squashed(requester, number, want).await?;
                 let want = want.bits();
                 self.client.open_shared_to(inode, want).await?.0

@@ -180,14 +180,16 @@ impl DirReply for ReplyDirectoryPlus {
         let Some(attr) = entry.attr else {
             return self.add_name(entry.number, entry.position, entry.kind, entry.name, None);
         };
-        let (name, shown) = (OsStr::from_bytes(entry.name), state.file_attr(attr));
+        let name = OsStr::from_bytes(entry.name);
+        let shown = state.file_attr(attr);
         let named = Dentry {
             parent: entry.dir,
             name: entry.name,
         };
         // The reply has a single TTL for the dentry and the attributes.
         let ttl = state.ttl_for(cached, Some(named), attr);
-        let (ttl, generation) = (ttl.names.min(ttl.attributes), state.generation(attr));
+        let ttl = ttl.names.min(ttl.attributes);
+        let generation = state.generation(attr);
         let stream = cached.stream_id(Instant::now()).filter(|_| ttl == LEASED);
         let by = stream.map(|stream| state.inodes.dentry_key(stream, entry.dir, entry.name));
         let full = self.add(entry.number, entry.position, name, &ttl, &shown, generation);
@@ -211,7 +213,8 @@ impl DirReply for ReplyDirectoryPlus {
     ) -> bool {
         // Without attributes, the kernel looks the name up on first use.
         let attr = attr.unwrap_or(FileAttr { kind, ..no_attr() });
-        let (name, unused) = (OsStr::from_bytes(name), Generation(0));
+        let name = OsStr::from_bytes(name);
+        let unused = Generation(0);
         self.add(number, position, name, &SNAPSHOT_TTL, &attr, unused)
     }
 

@@ -392,7 +392,8 @@ fn renamed(state: &MountState, reply: ReplyEmpty, places: Vec<(INodeNo, Vec<u8>)
     }
     reply.ok();
     let is_unknown = |(parent, name): &(INodeNo, Vec<u8>)| {
-        let (dir, now) = (state.inodes.inode(*parent), Instant::now());
+        let dir = state.inodes.inode(*parent);
+        let now = Instant::now();
         let cached = state.client.metadata_cache_of(dir);
         if let Some(Some(inode)) = cached.name(dir, name, now) {
             let named = Dentry { parent: dir, name };
@@ -427,7 +428,8 @@ fn created(
     named: Option<Dentry<'_>>,
     (attr, open): (Attr, OpenFile),
 ) {
-    let (version, flags) = (open.version, open.flags());
+    let version = open.version;
+    let flags = open.flags();
     let handle = state.files.add(open);
     let home = named.as_ref().map_or(attr.inode, |named| named.parent);
     let cached = state.client.metadata_cache_of(home);

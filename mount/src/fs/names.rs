@@ -104,7 +104,8 @@ impl MountState {
     /// # Errors
     /// `ENOENT` if the name is known not to exist.
     pub(super) fn cached_attr(&self, parent: InodeId, name: &[u8]) -> Result<Option<Attr>, Errno> {
-        let (cached, now) = (self.client.metadata_cache_of(parent), Instant::now());
+        let cached = self.client.metadata_cache_of(parent);
+        let now = Instant::now();
         if !self.caches_dentries_in(&cached, parent) {
             return Ok(None);
         }
@@ -341,7 +342,8 @@ impl MountState {
             RenameFlags::RENAME_EXCHANGE if !leaves_whiteout => RenameMode::Exchange,
             _ => return Err(Errno::EINVAL.into()),
         };
-        let (source, target) = ((from, from_name), (to, to_name));
+        let source = (from, from_name);
+        let target = (to, to_name);
         let back = (mode == RenameMode::Exchange).then_some((target, source));
         for ((dir, name), (new_dir, new_name)) in [(source, target)].into_iter().chain(back) {
             if self.restart.names.lease(dir, name).is_some() {

@@ -84,7 +84,8 @@ impl Filesystem for FileSystem {
                 |state: Arc<MountState>| async move { state.snapshot_lookup(parent, &name).await };
             return self.answer(request, "lookup", reply, work, snapshots::found);
         }
-        let (finish, name) = (under(parent, name, found), owned(name));
+        let finish = under(parent, name, found);
+        let name = owned(name);
         let thread = request.pid();
         let work = move |state: Arc<MountState>| async move {
             let found = state.lookup(parent, &name).await?;
@@ -205,7 +206,8 @@ impl Filesystem for FileSystem {
     ) {
         let finish = under(parent, name, made);
         let operation = Operation::making("mknod", parent, name);
-        let (requester, name) = (Requester::of(request), owned(name));
+        let requester = Requester::of(request);
+        let name = owned(name);
         let work = move |state: Arc<MountState>| async move {
             let bits = new_mode(mode, umask);
             state
@@ -226,7 +228,8 @@ impl Filesystem for FileSystem {
     ) {
         let finish = under(parent, name, made);
         let operation = Operation::making("mkdir", parent, name);
-        let (requester, name) = (Requester::of(request), owned(name));
+        let requester = Requester::of(request);
+        let name = owned(name);
         let mode = new_mode(mode, umask);
         let work = move |state: Arc<MountState>| async move {
             state.mkdir(requester, (parent, &name), mode).await
@@ -235,7 +238,8 @@ impl Filesystem for FileSystem {
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (requester, name) = (Requester::of(request), owned(name));
+        let requester = Requester::of(request);
+        let name = owned(name);
         let work = move |state: Arc<MountState>| async move {
             state.unlink(requester, (parent, &name)).await
         };
@@ -243,7 +247,8 @@ impl Filesystem for FileSystem {
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (requester, name) = (Requester::of(request), owned(name));
+        let requester = Requester::of(request);
+        let name = owned(name);
         let work = move |state: Arc<MountState>| async move {
             state.rmdir(requester, (parent, &name)).await
         };
@@ -260,7 +265,8 @@ impl Filesystem for FileSystem {
     ) {
         let finish = under(parent, name, made);
         let operation = Operation::making("symlink", parent, name);
-        let (requester, name) = (Requester::of(request), owned(name));
+        let requester = Requester::of(request);
+        let name = owned(name);
         let target = owned(target.as_os_str());
         let work = move |state: Arc<MountState>| async move {
             state.symlink(requester, (parent, &name), &target).await
@@ -289,7 +295,8 @@ impl Filesystem for FileSystem {
             ..Operation::from("rename")
         };
         let work = move |state: Arc<MountState>| async move {
-            let (from, to) = ((from, &from_name[..]), (to, &to_name[..]));
+            let from = (from, &from_name[..]);
+            let to = (to, &to_name[..]);
             state.rename(requester, from, to, flags).await
         };
         let finish = |state: &MountState, reply, ()| renamed(state, reply, places);
@@ -306,7 +313,8 @@ impl Filesystem for FileSystem {
     ) {
         let finish = under(parent, name, made);
         let operation = Operation::making("link", parent, name);
-        let (requester, name) = (Requester::of(request), owned(name));
+        let requester = Requester::of(request);
+        let name = owned(name);
         let work = move |state: Arc<MountState>| async move {
             state.link(requester, number, (parent, &name)).await
         };
@@ -314,7 +322,8 @@ impl Filesystem for FileSystem {
     }
 
     fn open(&self, request: &Request, number: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let (thread, requester) = (request.pid(), Requester::of(request));
+        let thread = request.pid();
+        let requester = Requester::of(request);
         let work = move |state: Arc<MountState>| async move {
             let want = AccessMask::of_open(flags.0);
             state.check_root().await?;
@@ -327,11 +336,13 @@ impl Filesystem for FileSystem {
             Ok(open)
         };
         self.answer(request, "open", reply, work, move |state, reply, open| {
-            let (flags, version) = (open.flags(), open.version);
+            let flags = open.flags();
+            let version = open.version;
             let inode = state.inodes.inode(number);
             let handle = state.files.add(open);
             // Hold the lock, so that a concurrent invalidation sees the new page state.
-            let (cached, now) = (state.client.metadata_cache_of(inode), Instant::now());
+            let cached = state.client.metadata_cache_of(inode);
+            let now = Instant::now();
             let version_now = cached.attr(inode, now).map(|attr| attr.data_version);
             let is_old = cached.stream_id(now).is_some() && version_now != Some(version.version);
             let keeps_pages = flags.contains(FopenFlags::FOPEN_KEEP_CACHE);
@@ -367,7 +378,8 @@ impl Filesystem for FileSystem {
             state.open_retries.end(thread, made)
         };
         let finish = move |state: &MountState, reply, new| {
-            let (parent, name) = (state.inodes.inode(parent), &new_name[..]);
+            let parent = state.inodes.inode(parent);
+            let name = &new_name[..];
             created(state, reply, Some(Dentry { parent, name }), new);
         };
         self.answer(request, operation, reply, work, finish);
@@ -382,7 +394,8 @@ impl Filesystem for FileSystem {
         flags: i32,
         reply: ReplyCreate,
     ) {
-        let (requester, mode) = (Requester::of(request), new_mode(mode, umask));
+        let requester = Requester::of(request);
+        let mode = new_mode(mode, umask);
         let work = move |state: Arc<MountState>| async move {
             state.tmpfile(requester, parent, mode, flags).await
         };
@@ -589,7 +602,8 @@ impl Filesystem for FileSystem {
     }
 
     fn opendir(&self, request: &Request, number: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
-        let (requester, want) = (Requester::of(request), AccessMask::READ);
+        let requester = Requester::of(request);
+        let want = AccessMask::READ;
         if let Some(snap) = self.state.snapshots.inodes.get(number) {
             let work = move |state: Arc<MountState>| async move {
                 state.check_squashed(requester, number, want).await?;
@@ -688,7 +702,9 @@ impl Filesystem for FileSystem {
         kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
-        let (mut requester, name, value) = (Requester::of(request), owned(name), value.to_vec());
+        let mut requester = Requester::of(request);
+        let name = owned(name);
+        let value = value.to_vec();
         requester.loses_set_id = kill_sgid;
         let work = move |state: Arc<MountState>| async move {
             state
@@ -709,7 +725,8 @@ impl Filesystem for FileSystem {
         if self.state.lacks_xattr(number, name.as_bytes()) {
             return reply.error(Errno::ENODATA);
         }
-        let (requester, name) = (Requester::of(request), owned(name));
+        let requester = Requester::of(request);
+        let name = owned(name);
         let work = move |state: Arc<MountState>| async move {
             if name.starts_with(b"user.") {
                 state
@@ -734,7 +751,8 @@ impl Filesystem for FileSystem {
     }
 
     fn removexattr(&self, request: &Request, number: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (requester, name) = (Requester::of(request), owned(name));
+        let requester = Requester::of(request);
+        let name = owned(name);
         let work = move |state: Arc<MountState>| async move {
             state.removexattr(requester, number, &name).await
         };

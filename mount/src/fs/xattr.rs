@@ -75,7 +75,8 @@ impl MountState {
         if !is_asked && !is_acl(name) || self.is_delegated(inode) {
             return false;
         }
-        let (snap, now) = (self.snapshots.inodes.get(number), Instant::now());
+        let snap = self.snapshots.inodes.get(number);
+        let now = Instant::now();
         let cached = self.client.metadata_cache_of(inode);
         let has = match snap {
             Some(snap) => Some(snap.xattrs),
@@ -141,7 +142,8 @@ impl MountState {
             return self.losses(requester.uid);
         }
         if name == ORIGIN {
-            let (cluster, inode) = (self.client.file().cluster, self.live_inode(number)?);
+            let cluster = self.client.file().cluster;
+            let inode = self.live_inode(number)?;
             return Ok(format!("{cluster} {}", inode.0).into_bytes());
         }
         if let Some(value) = self.getxattr_delegated(number, name).await? {

@@ -240,7 +240,8 @@ impl Device {
         self.0.answer_parked(buffers[0].bytes());
         for (number, mut buffer) in buffers.into_iter().enumerate() {
             let reads = Arc::<AtomicU64>::default();
-            let (shared, counted) = (self.0.clone(), reads.clone());
+            let shared = self.0.clone();
+            let counted = reads.clone();
             let read = move || {
                 if let Err(errno) = shared.read_requests(buffer.bytes(), &counted) {
                     shared.ended.send_replace(Some(errno));

@@ -50,7 +50,8 @@ impl Default for Activity {
 impl Activity {
     /// Records the start of a request.
     pub fn begin(self: &Arc<Self>, stream: StreamUse) -> ActiveRequest {
-        let (is_counted, mut must_wait) = (stream != StreamUse::None, false);
+        let is_counted = stream != StreamUse::None;
+        let mut must_wait = false;
         self.0.send_if_modified(|counts| {
             counts.probes += 1;
             counts.requests += u64::from(is_counted);

@@ -19,11 +19,9 @@ impl Mounted {
     /// a worker that dies with its supervisor.
     #[doc(hidden)]
     pub fn abort_when_orphaned(&self, mounter: PathBuf, limit: Duration) {
-        let (client, identity, place) = (
-            self.state.client.clone(),
-            self.identity.clone(),
-            self.place.clone(),
-        );
+        let client = self.state.client.clone();
+        let identity = self.identity.clone();
+        let place = self.place.clone();
         task::spawn(async move {
             let mut failures = 0;
             while failures < CHECKS {

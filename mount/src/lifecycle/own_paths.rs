@@ -23,7 +23,8 @@ pub fn leads_through(path: &Path, place: &Path) -> bool {
     };
     let mut path = path.to_owned();
     'links: for _ in 0..LINKS_MAX {
-        let (mut dir, mut rest) = (PathBuf::new(), path.components());
+        let mut dir = PathBuf::new();
+        let mut rest = path.components();
         while let Some(part) = rest.next() {
             let next = dir.join(part);
             if part == Component::ParentDir {

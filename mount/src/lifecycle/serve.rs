@@ -125,7 +125,8 @@ fn acl(options: &MountOptions) -> SessionACL {
 
 /// Makes sync(2) wait for this mount, if the system supports it.
 async fn listen_to_sync(state: &MountState, options: &MountOptions) -> Option<SyncGuard> {
-    let (client, stall_timeout) = (state.client.clone(), options.timeout.unwrap_or(FOR_EVER));
+    let client = state.client.clone();
+    let stall_timeout = options.timeout.unwrap_or(FOR_EVER);
     let writeback = state.writeback.clone();
     let listening =
         task::spawn_blocking(move || syncfs::listen(client, writeback, stall_timeout)).await;
@@ -139,7 +140,8 @@ async fn listen_to_sync(state: &MountState, options: &MountOptions) -> Option<Sy
 }
 
 fn config(state: &MountState, source: &str, settings: &MountSettings) -> Config {
-    let (mut config, options) = (Config::default(), &settings.options);
+    let mut config = Config::default();
+    let options = &settings.options;
     config.acl = acl(options);
     config.mount_options = vec![
         MountOption::FSName(source.to_owned()),
@@ -282,7 +284,8 @@ impl Mounted {
         let ended = tokio::select! {
             ended = device.ended() => ended,
             () = stop => {
-                let (own, at) = (device.clone(), place.clone());
+                let own = device.clone();
+                let at = place.clone();
                 let leaving = task::spawn_blocking(move || unmount_own(own, &at, &identity.device)).await;
                 if let Ok(Err(error)) = leaving {
                     tracing::warn!("cannot unmount {}: {error}", place.display());

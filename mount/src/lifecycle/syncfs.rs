@@ -68,8 +68,10 @@ impl Filesystem for Listener {
 
     fn syncfs(&self, request: &Request, reply: ReplyEmpty) {
         let mut asked = self.interrupts.begin(request.unique(), request.pid());
-        let (client, stall_timeout) = (self.client.clone(), self.stall_timeout);
-        let (writeback, ending) = (self.writeback.clone(), self.ending.clone());
+        let client = self.client.clone();
+        let stall_timeout = self.stall_timeout;
+        let writeback = self.writeback.clone();
+        let ending = self.ending.clone();
         self.runtime.spawn(async move {
             let syncing = async {
                 if let Some(cache) = writeback

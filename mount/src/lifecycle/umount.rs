@@ -132,7 +132,8 @@ pub fn unmount_own(device: impl AsFd, place: &Path, number: &str) -> std::io::Re
 /// Checks that a mount with `-o writeback` has lost no changes. With `waits`, first waits for those
 /// that it has queued so far.
 fn commit_queue(place: &Path, waits: bool) -> Result<()> {
-    let (mut goal, mut reached) = (None, (0, Instant::now()));
+    let mut goal = None;
+    let mut reached = (0, Instant::now());
     loop {
         let text = match query(place, PROGRESS) {
             Ok(text) => text.unwrap_or_default(),

@@ -66,7 +66,8 @@ impl PermissionMode {
     pub async fn find(client: &Client, local: (u32, u32)) -> Result<(PermissionMode, bool)> {
         // The stat checks that the certificate is accepted.
         client.stat_inode(InodeId::ROOT).await?;
-        let (accounts, identity) = (client.accounts().await?, client.file().identity()?);
+        let accounts = client.accounts().await?;
+        let identity = client.file().identity()?;
         if let Some(user) = accounts.user(identity.name().id()) {
             return Ok((PermissionMode::new(user, local), true));
         }
@@ -156,7 +157,8 @@ impl PermissionMode {
         match self {
             Self::Callers | Self::Machine { .. } => client.act_as(requester.caller()),
             PermissionMode::Containers | PermissionMode::Subtree => {
-                let (uid, gid) = (Uid(requester.uid), Gid(requester.gid));
+                let uid = Uid(requester.uid);
+                let gid = Gid(requester.gid);
                 let mut caller = Caller {
                     uid,
                     gids: vec![gid],

@@ -76,7 +76,8 @@ impl MountState {
             // The cluster decides, so it must have the inode as it is now.
             cache.flush().await?;
         }
-        let (mut client, mut want) = (viewer.act_as(caller.clone()), want);
+        let mut client = viewer.act_as(caller.clone());
+        let mut want = want;
         loop {
             let parent = match client.check_access(inode, want.bits()).await {
                 // The way up has left the snapshot.

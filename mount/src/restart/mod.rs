@@ -52,7 +52,8 @@ pub struct Restart {
 impl Restart {
     /// Creates the state, and records the client's sessions from now on.
     pub fn new(store: &Arc<Store>, client: &Client) -> Restart {
-        let (sessions, shared) = (Mutex::new(HashMap::new()), store.clone());
+        let sessions = Mutex::new(HashMap::new());
+        let shared = store.clone();
         client.observe_sessions(move |session| {
             lock(&sessions).insert(session.shard(), shared.add(&Entry::Session(session)));
         });
@@ -87,7 +88,8 @@ impl Restart {
 
 /// Keeps the entries current. Never returns.
 pub async fn keep_current(state: Arc<MountState>) {
-    let (mut rewritten_at, mut addresses) = (Instant::now(), HashMap::new());
+    let mut rewritten_at = Instant::now();
+    let mut addresses = HashMap::new();
     loop {
         for address in state.client.local_addresses() {
             let record = || {

@@ -66,7 +66,8 @@ impl CachedNames {
 
     /// Runs `invalidate`, and records that the dentry has no long TTL, unless it got one meanwhile.
     pub fn end_lease<T>(&self, dir: InodeId, name: &[u8], invalidate: impl FnOnce() -> T) -> T {
-        let (lease, done) = (self.lease(dir, name), invalidate());
+        let lease = self.lease(dir, name);
+        let done = invalidate();
         let hash = self.hasher.hash_one((dir, name));
         if let Some((lease, record)) = lease.zip(lock(&self.records).get(&hash)) {
             record.counter().fetch_max(lease + 1, Ordering::Relaxed);

@@ -83,7 +83,8 @@ impl MountState {
 
     /// Removes the risks that a file no longer has.
     pub fn settle(&self, open: &OpenFile) {
-        let (file, reported_losses) = (&open.file, open.reported_losses.load(Ordering::Relaxed));
+        let file = &open.file;
+        let reported_losses = open.reported_losses.load(Ordering::Relaxed);
         let mut files = lock(&self.restart.risks.files);
         for risk in [Risk::Writes, Risk::Locks] {
             let key = (key_of(file), risk);

@@ -115,7 +115,8 @@ impl Store {
 
     fn map_segment(&self, slots: &mut Slots, flags: i32) -> usize {
         let offset = slots.segments.len() * SEGMENT_LEN;
-        let (access, file) = (libc::PROT_READ | libc::PROT_WRITE, self.file.as_raw_fd());
+        let access = libc::PROT_READ | libc::PROT_WRITE;
+        let file = self.file.as_raw_fd();
         // SAFETY: the kernel chooses an unused address.
         let mapped = unsafe {
             libc::mmap(
@@ -171,7 +172,8 @@ impl Store {
 
     /// A consistent copy for [`read_all`].
     pub fn copy(&self) -> io::Result<File> {
-        let (mut copy, _slots) = (new_file()?, lock(&self.slots));
+        let mut copy = new_file()?;
+        let _slots = lock(&self.slots);
         (&self.file).rewind()?;
         io::copy(&mut &self.file, &mut copy)?;
         fcntl_add_seals(&copy, fcntl_get_seals(&self.file)? & INCOMPLETE)?;
@@ -266,7 +268,8 @@ pub fn read_slots(file: &File) -> Result<Vec<Slot>> {
         )));
     }
     let word = |bytes: &[u8], at: usize| Some(u64::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
-    let (mut entries, mut segment) = (Vec::new(), vec![0; SEGMENT_LEN]);
+    let mut entries = Vec::new();
+    let mut segment = vec![0; SEGMENT_LEN];
     for offset in (0..file.metadata().map_err(failed)?.len()).step_by(SEGMENT_LEN) {
         file.read_exact_at(&mut segment, offset).map_err(failed)?;
         let slot = |entry, counter, at: usize| Slot {

@@ -42,7 +42,8 @@ impl SnapshotInode {
     /// its attributes.
     async fn page(&self, after: Option<&[u8]>, with_attrs: bool) -> Result<Page> {
         let number = |place| InodeId(inodes::usual(place).0);
-        let (client, dir) = (&self.client, self.inode);
+        let client = &self.client;
+        let dir = self.inode;
         if client.view() == View::Live {
             let all = client.snapshots_of(dir).await?.into_iter();
             let entries = all.map(|snapshot| DirEntry {
@@ -144,7 +145,8 @@ impl MountState {
                 let snap = SnapshotInode::new(snap.client.clone(), attr, *number);
                 self.file_attr(&self.register(snap, attr))
             });
-            let (kind, name) = (file_type(found.kind), &found.name);
+            let kind = file_type(found.kind);
+            let name = &found.name;
             let number = reported.map_or(INodeNo(found.inode.0), |attr| attr.ino);
             if reply.add_name(number, at + DOTS + 1, kind, name, reported) {
                 if reported.is_some() {

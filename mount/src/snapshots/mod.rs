@@ -223,7 +223,8 @@ impl MountState {
         let place = (dir, name.to_vec());
         let known = found().get(&place).cloned();
         let (is_known, asked) = {
-            let (cache, now) = (self.client.metadata_cache_of(dir), Instant::now());
+            let cache = self.client.metadata_cache_of(dir);
+            let now = Instant::now();
             let is_same = |point| cache.is_unchanged(point, dir, now) == Some(true);
             let is_known = known.as_ref().is_some_and(|(point, ..)| is_same(*point));
             (is_known, cache.generation(now))
@@ -256,7 +257,8 @@ impl MountState {
             parent: INodeNo(saved.parent),
             xattrs: saved.xattrs,
         };
-        let (inodes, number) = (&self.snapshots.inodes, INodeNo(saved.number));
+        let inodes = &self.snapshots.inodes;
+        let number = INodeNo(saved.number);
         let record = snap.record(&self.restart.store, number);
         inodes.inherit(number, lookups, snap.place(), snap, record);
     }

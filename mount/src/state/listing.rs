@@ -203,7 +203,8 @@ impl Listing {
 
     /// Restarts the listing with these entries, which are all that the directory has.
     pub async fn restart_with(&self, entries: Vec<DirEntry>) {
-        let (mut state, more) = (State::new(), false);
+        let mut state = State::new();
+        let more = false;
         state.places.take(Page { entries, more });
         *self.state.lock().await = state;
     }
@@ -277,8 +278,10 @@ impl Listing {
 
     /// Starts prefetching the page after a name.
     fn fetch(&self, client: &Client, after: &[u8], limit: u32) -> AbortOnDropHandle<Result<Page>> {
-        let (client, after) = (client.clone(), after.to_vec());
-        let (dir, with_attrs) = (self.dir, self.with_attrs);
+        let client = client.clone();
+        let after = after.to_vec();
+        let dir = self.dir;
+        let with_attrs = self.with_attrs;
         let page = async move { client.list_page(dir, Some(&after), limit, with_attrs).await };
         AbortOnDropHandle::new(task::spawn(page))
     }

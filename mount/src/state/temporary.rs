@@ -160,7 +160,8 @@ impl TemporaryFiles {
 
     /// Purges a file from [`TemporaryFiles::find_unwritten`] in the background, once it is unlinked.
     pub fn purge(&self, parent: InodeId, name: &[u8], inode: InodeId) {
-        let (client, name) = (self.releaser.client.clone(), name.to_vec());
+        let client = self.releaser.client.clone();
+        let name = name.to_vec();
         self.releaser.runtime.spawn(async move {
             if let Err(error) = client.purge_deleted_in(parent, &name, inode).await {
                 tracing::debug!("temporary file {inode} is kept for undelete: {error}");
@@ -192,7 +193,9 @@ impl Drop for UnnamedFile {
         let Some(slot) = self.slot.take() else {
             return;
         };
-        let (releaser, parent, inode) = (self.releaser.clone(), self.parent, self.inode);
+        let releaser = self.releaser.clone();
+        let parent = self.parent;
+        let inode = self.inode;
         releaser.in_progress.fetch_add(1, Ordering::SeqCst);
         self.releaser.runtime.spawn(async move {
             match releaser.release(parent, inode).await {

@@ -175,7 +175,9 @@ impl Supervisor {
         let place = Path::new(&self.state.launch.place).to_owned();
         let shown = place.display();
         tracing::error!("{shown}: the mount's process ended with status {code}: starting another");
-        let (mut client_file, mut addresses, mut ports) = (None, Vec::new(), Vec::new());
+        let mut client_file = None;
+        let mut addresses = Vec::new();
+        let mut ports = Vec::new();
         for entry in self.stored_entries() {
             match entry {
                 Entry::ClientFile(file) => client_file = Some(file),

@@ -127,7 +127,8 @@ pub fn send(
 /// Waits for a message.
 pub fn receive(mut socket: &UnixStream) -> io::Result<Received> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
-    let (mut control, mut len) = (RecvAncillaryBuffer::new(&mut space), [0; 4]);
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let mut len = [0; 4];
     let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::WAITALL;
     let read = || {
         recvmsg(

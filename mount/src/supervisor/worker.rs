@@ -64,7 +64,8 @@ impl Worker {
             }
             (other, _) => return Err(unexpected(other)),
         };
-        let ((forward, messages), incoming) = (mpsc::channel(1), socket.try_clone()?);
+        let (forward, messages) = mpsc::channel(1);
+        let incoming = socket.try_clone()?;
         std::thread::Builder::new().spawn(move || {
             while receive(&incoming).is_ok_and(|message| forward.blocking_send(message).is_ok()) {}
         })?;

@@ -185,7 +185,8 @@ pub(crate) fn decide_among(
         }
     }
     let backups = readable(listed);
-    let (rule, now) = (keep.map(|keep| &keep.retention), Nanos::now());
+    let rule = keep.map(|keep| &keep.retention);
+    let now = Nanos::now();
     let governed = schedule.map(|schedule| governed(schedule, &backups));
     let released = kept_by_earlier_releases(&backups, keep, now);
     let mut all = Series::all(backups);

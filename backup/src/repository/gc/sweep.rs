@@ -115,7 +115,9 @@ impl Sweep {
             }
         }
         drop((marker, blobs));
-        let (mut live, mut lost, mut uncopied) = (HashMap::new(), Vec::new(), HashSet::new());
+        let mut live = HashMap::new();
+        let mut lost = Vec::new();
+        let mut uncopied = HashSet::new();
         needed.for_each(|blob, kind| {
             match index.locate(&BlobId(blob))? {
                 Some((pack, place)) => {

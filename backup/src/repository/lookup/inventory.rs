@@ -110,7 +110,8 @@ impl Loading {
         let (slots, damage) = match list {
             Ok(slots) => (slots, None),
             Err(error) if is_damage(&error) => {
-                let (why, bad) = (error.text, HashSet::new());
+                let why = error.text;
+                let bad = HashSet::new();
                 (Vec::new(), Some(Damage { why, bad }))
             }
             Err(error) if is_archived(&error) => {
@@ -150,7 +151,8 @@ async fn read_indexes(
     let mut objects = repository.index_objects().await?;
     objects.retain(|object| tried.insert(object.name.clone()));
     let read = each(objects, INDEXES_AT_ONCE, |object| {
-        let (repository, loading) = (repository.clone(), loading.clone());
+        let repository = repository.clone();
+        let loading = loading.clone();
         async move {
             let name = format!("{INDEX}/{}", object.name);
             let read: Result<Vec<Indexed>> = repository.read(&name, INDEX_VERSION).await;
@@ -181,7 +183,8 @@ async fn read_indexes(
 async fn read_unindexed(repository: &Arc<Repository>, loading: &Arc<Mutex<Loading>>) -> Result<()> {
     let pending = std::mem::take(&mut lock(loading).pending);
     let read = each(pending, AT_ONCE, |(id, object)| {
-        let (repository, loading) = (repository.clone(), loading.clone());
+        let repository = repository.clone();
+        let loading = loading.clone();
         async move {
             let has_copy = lock(&loading).inventory.has_copy(&id, object.len);
             let folder = if has_copy { TREES } else { PACKS };

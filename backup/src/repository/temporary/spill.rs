@@ -167,7 +167,8 @@ impl<const N: usize> Table<N> {
         if after == 0 {
             return Ok(None);
         }
-        let (mut start, mut end) = ((after - 1) * self.stride, self.len.min(after * self.stride));
+        let mut start = (after - 1) * self.stride;
+        let mut end = self.len.min(after * self.stride);
         while end - start > BLOCK_ENTRIES {
             let middle = start.midpoint(end);
             if decode::<N>(&self.read(middle, 1)?).0 <= *key {

@@ -73,7 +73,8 @@ struct Response {
 }
 
 fn response(status: u16, body: impl Into<Bytes>) -> Response {
-    let (headers, body) = (String::new(), body.into());
+    let headers = String::new();
+    let body = body.into();
     Response {
         status,
         headers,

@@ -95,7 +95,8 @@ impl Access {
 
     /// Sets as much of the model as the caller and the file system allow, then checks that it is enough.
     fn hand_over(&self, file: &File, mode: u32, acl: Option<&[u8]>) -> io::Result<()> {
-        let (model, created) = (self.model, rights(&file.metadata()?));
+        let model = self.model;
+        let created = rights(&file.metadata()?);
         if created.gid != model.gid {
             let _ = fchown(file, None, Some(model.gid));
         }

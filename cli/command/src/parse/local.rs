@@ -50,15 +50,14 @@ impl Lookalike {
             let scheme = scheme.unwrap_or(first);
             scheme.eq_ignore_ascii_case(known.as_bytes())
         };
-        let (has_slashes, is_known) = (
-            bytes[first.len()..].starts_with(b"//"),
-            SCHEMES.iter().any(is_known),
-        );
+        let has_slashes = bytes[first.len()..].starts_with(b"//");
+        let is_known = SCHEMES.iter().any(is_known);
         if has_slashes && (is_known || scheme.is_some()) || is_known && scheme.is_some() {
             return Some(Lookalike::Url);
         }
         let colon = first.iter().position(|byte| *byte == b':')?;
-        let (before, after) = (&first[..colon], &first[colon + 1..]);
+        let before = &first[..colon];
+        let after = &first[colon + 1..];
         let is_text = after.starts_with(b" ") || is_time_of_day(before, after);
         (!is_text).then_some(Lookalike::Remote)
     }

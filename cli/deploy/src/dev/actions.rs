@@ -151,7 +151,8 @@ fn find(servers: Vec<ServerInfo>, name: &str) -> Option<ServerInfo> {
 
 /// Sends a request to the supervisor and returns the state of all servers.
 fn servers(dev_dir: &DevDir, request: &Request) -> Result<Vec<ServerInfo>> {
-    let (dir, place) = (dev_dir.dir().display(), dev_dir.dir_flag());
+    let dir = dev_dir.dir().display();
+    let place = dev_dir.dir_flag();
     let start = format!("'quarry dev --processes --detach{place}'");
     let pid = match holder(&dev_dir.lock())? {
         Holder::Nobody => bail!("no cluster is running in {dir}: start one with {start}"),

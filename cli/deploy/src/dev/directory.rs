@@ -275,10 +275,8 @@ impl DevDir {
 
     /// Renames the single metaserver directory that earlier versions created.
     fn move_earlier_metaserver(&self) -> Result<()> {
-        let (earlier, now) = (
-            self.dir.join("metaserver"),
-            self.metaserver_dir(ServerId(1)),
-        );
+        let earlier = self.dir.join("metaserver");
+        let now = self.metaserver_dir(ServerId(1));
         if earlier.exists() && !now.exists() {
             std::fs::rename(&earlier, &now)
                 .with_context(|| format!("cannot rename {}", earlier.display()))?;
@@ -520,7 +518,8 @@ fn local(port: u16) -> SocketAddr {
 /// Finds distinct ports that are unused for UDP and TCP. They are below the ephemeral range, so no outgoing connection
 /// takes one while the cluster is stopped.
 fn free_ports(count: usize) -> Result<Vec<u16>> {
-    let (first, end) = (10_000, 20_000);
+    let first = 10_000;
+    let end = 20_000;
     let start = rand::random_range(first..end);
     let is_free = |port: &u16| {
         UdpSocket::bind(local(*port)).is_ok() && TcpListener::bind(local(*port)).is_ok()

@@ -426,7 +426,8 @@ impl Member {
         if status.success() || status.signal() == Some(Signal::TERM.as_raw()) {
             return None;
         }
-        let (name, log) = (self.server, self.log.display());
+        let name = self.server;
+        let log = self.log.display();
         Some(if status.signal() == Some(Signal::KILL.as_raw()) {
             format!("{name} did not stop in time and was killed (stored data is safe); see {log}")
         } else {

@@ -140,7 +140,9 @@ pub fn enrol_for_deployment(
 }
 
 fn announce(name: &PeerName, config: &Path) {
-    let (role, id, config) = (name.role, name.id(), config.display());
+    let role = name.role;
+    let id = name.id();
+    let config = config.display();
     note!(
         "joined the cluster as {role} {id}; from now on, start it with: quarry {role} run --config {config}"
     );
@@ -312,7 +314,8 @@ fn ask_leader(
             token.identity.name().cluster,
             token.metaservers.clone(),
         );
-        let (deadline, mut backoff) = (Instant::now() + GIVE_UP_AFTER, BACKOFF);
+        let deadline = Instant::now() + GIVE_UP_AFTER;
+        let mut backoff = BACKOFF;
         let reply = loop {
             match metaservers.call(request.clone(), REQUEST_TIMEOUT).await {
                 Err(error) if is_transient(&error) && Instant::now() < deadline => {

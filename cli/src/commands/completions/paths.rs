@@ -110,7 +110,9 @@ async fn find(client: &Client, typed: &[u8], found: &mut Vec<Vec<u8>>) -> Result
 
 /// Splits a command line into words and removes their quotes. The last word may be empty or have an open quote.
 fn words(line: &[u8]) -> Vec<Vec<u8>> {
-    let (mut words, mut word, mut quote) = (Vec::new(), Vec::new(), None);
+    let mut words = Vec::new();
+    let mut word = Vec::new();
+    let mut quote = None;
     let mut bytes = line.iter().copied();
     while let Some(byte) = bytes.next() {
         match (byte, quote) {
@@ -131,7 +133,10 @@ fn request(words: &[Vec<u8>]) -> Option<Request> {
     let (last, before) = words.get(1..)?.split_last()?;
     let mut root = Arguments::command();
     root.build();
-    let (mut command, mut name, mut operands, mut cluster) = (&root, None, 0, None);
+    let mut command = &root;
+    let mut name = None;
+    let mut operands = 0;
+    let mut cluster = None;
     let mut before = before.iter();
     while let Some(word) = before.next() {
         let text = String::from_utf8_lossy(word);

@@ -72,7 +72,8 @@ impl Warming {
         };
         if len > 0 {
             self.wait_until(JOBS - 1).await;
-            let (client, path) = (client.clone(), path.to_vec());
+            let client = client.clone();
+            let path = path.to_vec();
             self.reads.spawn(async move {
                 client
                     .read_to(&path, &mut tokio::io::sink(), Some(0..len), None)

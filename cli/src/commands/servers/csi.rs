@@ -138,7 +138,8 @@ async fn wait_for_store(context: &Context, root: &[u8]) -> Result<Store> {
 
 /// Listens at once: the sidecars wait for readiness without limit, but only 30 s for the socket.
 async fn run_controller(context: &Context, driver: Driver, root: &[u8]) -> Result<()> {
-    let (listener, store) = (listen(&driver.endpoint)?, Arc::new(OnceLock::new()));
+    let listener = listen(&driver.endpoint)?;
+    let store = Arc::new(OnceLock::new());
     let service = Service::starting(
         driver.name,
         driver.endpoint.clone(),

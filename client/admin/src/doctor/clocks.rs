@@ -29,7 +29,8 @@ pub fn check(probes: &[Probe]) -> Vec<Finding> {
     if reached(probes).next().is_none() {
         return vec![Finding::unanswered(Check::Clocks)];
     }
-    let (mut clocks, mut unknown) = (Vec::new(), Vec::new());
+    let mut clocks = Vec::new();
+    let mut unknown = Vec::new();
     for (server, seen) in reached(probes) {
         match seen.clock_ahead_ms {
             Some(least) => {

@@ -43,7 +43,8 @@ fn raise_buffers() -> String {
 }
 
 fn local_buffers(len: u64) -> Finding {
-    let (granted, wanted) = (human(len), human(BUFFER_LEN as u64));
+    let granted = human(len);
+    let wanted = human(BUFFER_LEN as u64);
     if len >= BUFFER_LEN as u64 {
         return Finding::ok(
             Check::SocketBuffers,
@@ -75,7 +76,9 @@ fn local_files(limit: u64) -> Finding {
 
 /// The findings about the limits under which the servers run. Servers of release 0.1.0 do not report theirs.
 pub fn of_servers(probes: &[Probe]) -> Vec<Finding> {
-    let (mut buffers, mut files, mut unknown) = (Vec::new(), Vec::new(), Vec::new());
+    let mut buffers = Vec::new();
+    let mut files = Vec::new();
+    let mut unknown = Vec::new();
     let mut count = 0;
     for (server, seen) in reached(probes) {
         let Some(limits) = seen.limits else {

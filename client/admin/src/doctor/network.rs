@@ -35,7 +35,8 @@ fn udp(probes: &[Probe]) -> Vec<Finding> {
 
 /// The message and the remedy for a failed handshake. The leader's view tells a firewall from a stopped server.
 fn explain(server: &Server, failure: &Failure) -> (String, String) {
-    let (role, port) = (server.role, port(server));
+    let role = server.role;
+    let port = port(server);
     let firewall = format!("allow {port}/udp from this machine in every firewall on the path");
     let symptom = match failure {
         Failure::Closed => "its UDP port is closed".to_owned(),

@@ -107,7 +107,8 @@ pub async fn all(identity: Identity, servers: Vec<Server>) -> Result<Vec<Probe>>
     let permits = Arc::new(Semaphore::new(AT_ONCE));
     let mut running = JoinSet::new();
     for server in servers {
-        let (dial, permits) = (dial.clone(), Arc::clone(&permits));
+        let dial = dial.clone();
+        let permits = Arc::clone(&permits);
         running.spawn(async move {
             let _permit = permits.acquire().await;
             Box::pin(one(&dial, server)).await

@@ -19,7 +19,8 @@ pub fn check(probes: &[Probe], level: Option<FeatureLevel>) -> Vec<Finding> {
         return vec![Finding::warning(Check::Versions, message, remedy)];
     }
     let mut findings = Vec::new();
-    let (theirs, own) = (&build.version, Build::current().version);
+    let theirs = &build.version;
+    let own = Build::current().version;
     if *theirs != own {
         let message = format!("it runs quarry {own}, but the servers run {theirs}");
         let remedy = "upgrade the older side; until then, the newer features are unavailable";

@@ -610,7 +610,8 @@ impl PgFault {
     }
 
     fn text(self, redundancy: Redundancy) -> String {
-        let (restart, all) = ("restart the servers that are down", redundancy.members());
+        let restart = "restart the servers that are down";
+        let all = redundancy.members();
         match (self, redundancy.scheme()) {
             (PgFault::Unwritable, _) => {
                 format!("accept no writes: too few of their disks are up; {restart}")
@@ -648,7 +649,8 @@ impl PgFault {
 }
 
 fn gap_text(gap: &Gap) -> String {
-    let (path, number) = (escaped(&gap.path), gap.schedule.1);
+    let path = escaped(&gap.path);
+    let number = gap.schedule.1;
     let lacks = match gap.age {
         Some(age) => format!("the newest whole backup of {path} is {} old", rounded(age)),
         None => format!("the schedule has made no whole backup of {path}"),

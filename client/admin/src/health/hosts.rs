@@ -8,7 +8,8 @@ const HOSTS_MAX: usize = 8;
 
 /// The kinds and numbers in phrases such as "dataserver 2" and "disks 1, 3 and 4".
 fn numbered(message: &str) -> Vec<(&str, u64)> {
-    let (mut found, mut kind) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut kind = None;
     for word in message.split(' ') {
         let number = word.trim_end_matches([',', ':', ';', '.', ')']).parse();
         match (kind, number) {

@@ -20,7 +20,8 @@ const REPLICAS_ADVISED: usize = 3;
 
 /// All conditions, in the order in which they are shown.
 pub fn all(cluster: &ClusterReport) -> Vec<Condition> {
-    let (status, mut found) = (&cluster.report, Vec::new());
+    let status = &cluster.report;
+    let mut found = Vec::new();
     check_metaservers(cluster, &mut found);
     if status.servers.is_empty() {
         // This explains every PG problem, so omit those.
@@ -87,7 +88,8 @@ fn check_metaservers(cluster: &ClusterReport, found: &mut Vec<Condition>) {
 }
 
 fn check_dataservers(cluster: &ClusterReport, found: &mut Vec<Condition>) {
-    let (status, mut silent) = (&cluster.report, 0);
+    let status = &cluster.report;
+    let mut silent = 0;
     for server in &status.servers {
         let is_its_window = |condition: &Condition| match condition {
             Condition::Maintenance { window } => window.server == server.server,

@@ -170,7 +170,8 @@ impl Summary {
                     .map(|one| crate::health::with_hosts(one, report)),
             )
         };
-        let (metaservers, servers) = (metaservers.iter(), report.servers.iter());
+        let metaservers = metaservers.iter();
+        let servers = report.servers.iter();
         let pools = report.pools.iter();
         Summary {
             cluster: report.cluster.to_string(),

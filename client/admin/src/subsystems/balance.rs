@@ -210,7 +210,8 @@ impl Report<'_> {
             );
             if let Some(disk) = pool.fullest() {
                 let verdict = if is_balanced(pool) { "balanced" } else { "not balanced" };
-                let (fill, host) = (share(disk.fill), escaped(disk.host.as_bytes()));
+                let fill = share(disk.fill);
+                let host = escaped(disk.host.as_bytes());
                 text += &format!(
                     "{verdict}: disk {} on {host} has the largest share, {fill} the mean\n",
                     disk.disk

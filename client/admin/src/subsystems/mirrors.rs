@@ -43,7 +43,8 @@ pub fn json(mirror: &Mirror, now: Nanos) -> Value {
 
 /// The problem of a mirror whose lag exceeds its limit, or whose service has exited with an error.
 pub fn condition(mirror: &Mirror, now: Nanos) -> Option<Condition> {
-    let (path, lag) = (escaped(&mirror.here.path), mirror.lag(now));
+    let path = escaped(&mirror.here.path);
+    let lag = mirror.lag(now);
     let cause = match (&mirror.error, mirror.synced, &mirror.target) {
         (Some(error), ..) => escaped(error.as_bytes()),
         (None, None, _) => "its first round has not finished".to_owned(),

@@ -129,7 +129,8 @@ impl Report<'_> {
             "sessions",
             "metaservers",
         ];
-        let (mut table, mut warnings) = (Table::new(&head, &[0, 1, 2, 3, 4, 5]), String::new());
+        let mut table = Table::new(&head, &[0, 1, 2, 3, 4, 5]);
+        let mut warnings = String::new();
         for ShardStatus {
             shard,
             info,

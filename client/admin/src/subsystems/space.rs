@@ -58,7 +58,8 @@ impl SpaceReport {
         value["sampled"] = self.usage.is_sampled.into();
         value["measured_ms_ago"] = self.usage.age_ms.into();
         value["unmeasured_shards"] = json!(self.usage.unmeasured);
-        let (pools, classes) = (self.capacity.pools.iter(), self.by_class().into_iter());
+        let pools = self.capacity.pools.iter();
+        let classes = self.by_class().into_iter();
         value["pools"] = pools.map(|pool| self.pool_json(pool)).collect();
         value["classes"] = classes.map(|(class, sum)| (class, raw(sum))).collect();
         value
@@ -123,7 +124,8 @@ impl SpaceReport {
 
     /// The caveats about the accuracy of the breakdown.
     fn caveats(&self) -> Vec<String> {
-        let (mut found, age) = (Vec::new(), Duration::from_millis(self.usage.age_ms));
+        let mut found = Vec::new();
+        let age = Duration::from_millis(self.usage.age_ms);
         if self.usage.is_sampled {
             found.push("estimated from a sample".to_owned());
         }
@@ -150,7 +152,8 @@ impl SpaceReport {
         let mut contents = vec![kinds.join(", ")];
         contents.extend(self.caveats());
 
-        let (mut available, mut conditions) = (Vec::new(), Vec::new());
+        let mut available = Vec::new();
+        let mut conditions = Vec::new();
         for pool in &self.capacity.pools {
             if awaits_reports(&self.status) {
                 available.push(format!("not known yet in pool '{}'", pool.name));

@@ -91,7 +91,9 @@ fn section(servers: &[ServerWorkers]) -> Section {
 
 /// Names the workers that have a job or fail.
 fn overview(servers: &[ServerWorkers]) -> String {
-    let (mut count, mut working, mut failing) = (0, BTreeMap::new(), BTreeMap::new());
+    let mut count = 0;
+    let mut working = BTreeMap::new();
+    let mut failing = BTreeMap::new();
     for (_, worker) in all(servers).filter(|(server, _)| !is_stale(server)) {
         count += 1;
         if worker.failing_ms.is_some() {

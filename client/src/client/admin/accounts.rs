@@ -114,7 +114,8 @@ impl Client {
     /// `Exists` if the name or the uid is taken; `NotFound` for an unknown group; and those of
     /// [`Client::change_accounts`].
     pub async fn add_user_to_groups(&self, user: User, groups: &[String]) -> Result<ClientFile> {
-        let (name, groups) = (user.name.clone(), groups.to_vec());
+        let name = user.name.clone();
+        let groups = groups.to_vec();
         self.change_accounts(AccountChange::AddUser { user, groups })
             .await?;
         self.renew_user(&name).await.map_err(|error| {
@@ -173,7 +174,8 @@ impl Client {
     /// # Errors
     /// `NotFound`; `Invalid` if a gateway would be an admin; and those of [`Client::change_accounts`].
     pub async fn add_members(&self, group: &str, users: &[String]) -> Result<()> {
-        let (group, users) = (group.to_owned(), users.to_vec());
+        let group = group.to_owned();
+        let users = users.to_vec();
         self.change_accounts(AccountChange::AddMembers { group, users })
             .await
     }
@@ -183,7 +185,8 @@ impl Client {
     /// # Errors
     /// `NotFound`; `Busy` if no admin would remain; and those of [`Client::change_accounts`].
     pub async fn remove_members(&self, group: &str, users: &[String]) -> Result<()> {
-        let (group, users) = (group.to_owned(), users.to_vec());
+        let group = group.to_owned();
+        let users = users.to_vec();
         self.change_accounts(AccountChange::RemoveMembers { group, users })
             .await
     }
@@ -232,7 +235,8 @@ impl Client {
     ) -> Result<(AccessKey, SecretKey)> {
         let id = random_access_key_id();
         let change = {
-            let (user, id) = (user.to_owned(), id.clone());
+            let user = user.to_owned();
+            let id = id.clone();
             if limits == KeyLimits::default() {
                 AccountChange::AddAccessKey { user, id }
             } else {

@@ -137,7 +137,8 @@ impl Client {
             self.evict_session(session.session).await?;
         }
         // A new leader may not know yet that a further session belongs to this client.
-        let (id, user) = (client.id, client.user.clone());
+        let id = client.id;
+        let user = client.user.clone();
         let is_suspect =
             |other: &ClientInfo| other.remote.is_none() && other.user == user && other.id != id;
         let suspects = all.iter().filter(|other| is_suspect(other));
@@ -257,7 +258,8 @@ impl Client {
     }
 
     async fn all_connections(&self) -> Result<Vec<Remote>> {
-        let (mut all, mut next) = (Vec::new(), Some(0));
+        let mut all = Vec::new();
+        let mut next = Some(0);
         while let Some(after) = next {
             let reply = self
                 .clients_op(ShardId::FIRST, ClientsOp::Connections(after))

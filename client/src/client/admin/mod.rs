@@ -207,7 +207,9 @@ impl Client {
             && let Some(machine) = self.own_machine().await?
         {
             let (uid, gid) = if machine.grant.root { (Uid(0), Gid(0)) } else { NOBODY };
-            let (name, gids, admin) = (machine.name, vec![gid], false);
+            let name = machine.name;
+            let gids = vec![gid];
+            let admin = false;
             return Ok(User {
                 name,
                 uid,

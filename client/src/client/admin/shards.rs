@@ -55,7 +55,8 @@ impl Client {
     /// `NotPermitted` unless the user is an admin; `NotSupported` below feature level 2; `NotFound` or `Invalid` for a
     /// bad list of metaservers; `Busy` if one of them is not responding, or if the shard has not started after a minute.
     pub async fn add_shard(&self, on: &[ServerId]) -> Result<ShardId> {
-        let (on, until) = (members(on)?, Instant::now() + START_TIMEOUT);
+        let on = members(on)?;
+        let until = Instant::now() + START_TIMEOUT;
         let shard = ShardId(self.shard_table().await?.count());
         let mut table = self.ask_for_table(ShardsOp::Add { shard, on }).await?;
         while table.get(shard).is_none() || !self.has_joined(shard).await? {

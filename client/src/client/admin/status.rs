@@ -26,7 +26,8 @@ async fn settled<T, F: Future<Output = Result<T>>>(
 ) -> Result<T> {
     let mut reply = request().await?;
     let left = KNOWN_WITHIN.saturating_sub(Duration::from_millis(age(&reply).unwrap_or(0)));
-    let (deadline, mut backoff) = (Instant::now() + left, BACKOFF);
+    let deadline = Instant::now() + left;
+    let mut backoff = BACKOFF;
     while age(&reply).is_some() && Instant::now() < deadline {
         backoff.wait(deadline).await;
         reply = request().await?;

@@ -84,7 +84,8 @@ impl Client {
             let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX));
             let mut probes = JoinSet::new();
             for (role, id, name, address) in metaservers.chain(dataservers) {
-                let (dial, permits) = (dial.clone(), Arc::clone(&permits));
+                let dial = dial.clone();
+                let permits = Arc::clone(&permits);
                 probes.spawn(async move {
                     let _permit = permits.acquire().await;
                     let result = handshake(&dial, &name, &address).await;

@@ -84,7 +84,8 @@ impl Client {
             return Err(unexpected("quotas"));
         };
         for status in quotas.iter_mut().filter(|status| status.spans_shards) {
-            let (view, dir) = (View::Live, status.dir);
+            let view = View::Live;
+            let dir = status.dir;
             match self.read(Read::Usage { view, dir }).await {
                 Ok(ReadReply::Usage {
                     bytes,

@@ -48,7 +48,9 @@ impl Client {
     /// # Errors
     /// `AccessDenied` unless the user may read the file; those of any metaserver request.
     pub async fn stored_size(&self, file: &Attr) -> Result<StoredSize> {
-        let (mut size, mut at, mut map) = (StoredSize::default(), 0, self.map());
+        let mut size = StoredSize::default();
+        let mut at = 0;
+        let mut map = self.map();
         while file.kind == FileKind::File && at < file.size {
             let window = Window::fetch_to(&self.context, file.inode, at, file.size).await?;
             for extent in window.extents() {

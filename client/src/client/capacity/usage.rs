@@ -31,7 +31,8 @@ impl Client {
     /// `NotFound`, `NotDirectory`.
     pub async fn usage(&self, path: &[u8]) -> Result<Usage> {
         let attr = self.stat(path).await?;
-        let (view, dir) = (self.view(), attr.inode);
+        let view = self.view();
+        let dir = attr.inode;
         match self.read(Read::Usage { view, dir }).await {
             Err(error) if error.code == Code::NotSupported => {
                 self.add_up(WalkEntry::top(path, attr)).await
@@ -55,7 +56,8 @@ impl Client {
     /// Adds up the tree at `path` by owner, in a walk on the metaservers. The directory itself does not count.
     #[doc(hidden)]
     pub async fn usage_by_owner(&self, path: &[u8]) -> Result<Owners> {
-        let (mut all, top) = (Owners::default(), self.stat(path).await?);
+        let mut all = Owners::default();
+        let top = self.stat(path).await?;
         let after = (top.kind == FileKind::Directory).then(Vec::new);
         let mut by_shard = BTreeMap::from([(
             top.inode.shard(),
@@ -85,7 +87,8 @@ impl Client {
     #[inline(never)]
     fn add_up(&self, top: WalkEntry) -> BoxFuture<'_, Result<Usage>> {
         Box::pin(async move {
-            let (mut usage, mut seen) = (Usage::default(), HashSet::new());
+            let mut usage = Usage::default();
+            let mut seen = HashSet::new();
             let mut walk = Walk::new(WalkDir::new(self, top));
             while let Some(step) = walk.next().await {
                 let entry = match step {

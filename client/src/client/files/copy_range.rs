@@ -66,7 +66,9 @@ impl Client {
     ) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             let mut assembler = Assembler::new(self.context.data(), to.shard());
-            let (live, mut at, mut committed) = (self.live(), to_offset, Instant::now());
+            let live = self.live();
+            let mut at = to_offset;
+            let mut committed = Instant::now();
             while let Some(piece) = pieces.next().await? {
                 let len = match piece {
                     Piece::Data(bytes) => {

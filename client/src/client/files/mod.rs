@@ -114,7 +114,8 @@ impl Client {
 
     /// Sends a read that also locates the contents of small files. Returns `None` if the leader is too old for it.
     pub(crate) async fn read_files(&self, read: FileRead) -> Result<Option<FileReply>> {
-        let (support, view) = (&self.context.shared.meta.file_reads, self.view());
+        let support = &self.context.shared.meta.file_reads;
+        let view = self.view();
         if !support.is_likely() {
             return Ok(None);
         }

@@ -192,7 +192,8 @@ impl Client {
     /// # Errors
     /// `NotFound` if the bucket is missing; `AccessDenied` if a directory on the way cannot be searched.
     pub async fn find_object(&self, path: &ObjectPath) -> Result<ObjectLookup> {
-        let (view, read) = (self.view(), FileRead::Object(path.clone()));
+        let view = self.view();
+        let read = FileRead::Object(path.clone());
         let reply = self.read(Read::Files { view, read }).await?;
         expect_reply!(reply, ReadReply::Files(FileReply::Object(lookup)) => *lookup, "an object")
     }
@@ -248,8 +249,10 @@ impl Client {
     }
 
     async fn after_last_border(&self, path: &ObjectPath) -> Option<ObjectPath> {
-        let (view, read) = (View::Live, FileRead::Object(path.clone()));
-        let (mut shard, mut read) = (path.base.shard(), Read::Files { view, read });
+        let view = View::Live;
+        let read = FileRead::Object(path.clone());
+        let mut shard = path.base.shard();
+        let mut read = Read::Files { view, read };
         let mut last = None;
         for _ in 0..BORDERS_MAX {
             let Ok(ReadReply::Border(border)) = self.context.read_in(shard, read).await else {

@@ -130,7 +130,8 @@ impl Client {
                 return self.resolve_and_publish(path, source, &options).await;
             }
             let again = source.buffered();
-            let (to, source) = (Destination::Path(path), BoxedSource::new(source));
+            let to = Destination::Path(path);
+            let source = BoxedSource::new(source);
             match self.publish_to(to, source, &options).await {
                 Err(error) if error.code == Code::CrossDevice => {
                     // The bytes have been counted.
@@ -221,7 +222,8 @@ impl Client {
     /// Creates the unnamed file of an upload.
     pub(crate) async fn begin_upload(&self, parent: InodeId) -> Result<Attr> {
         // The contents may be those of a private file. `Publish` sets the final mode.
-        let (mode, begun) = (NewMode::from(0o600), Instant::now());
+        let mode = NewMode::from(0o600);
+        let begun = Instant::now();
         let made = self.mutate(Op::CreateUnnamed { parent, mode }).await;
         attr_of(made.map_err(|error| self.unseen(error, begun))?)
     }
@@ -481,7 +483,8 @@ impl Client {
             for step in 0..steps {
                 let start = step * EXTENTS_AT_ONCE;
                 let some = &written[start..written.len().min(start + EXTENTS_AT_ONCE)];
-                let (begun, size) = (Instant::now(), size.filter(|_| step + 1 == steps));
+                let begun = Instant::now();
+                let size = size.filter(|_| step + 1 == steps);
                 let committed = self.commit_extents(inode, some, size, None).await;
                 committed.map_err(|error| self.unseen(error, begun))?;
             }

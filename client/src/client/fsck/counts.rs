@@ -24,7 +24,8 @@ pub fn check<'a>(
     report: &'a mut FsckReport,
 ) -> BoxFuture<'a, Result<Vec<CountProblem>>> {
     Box::pin(async move {
-        let (shards, mut problems) = (client.all_shards().await?, Vec::new());
+        let shards = client.all_shards().await?;
+        let mut problems = Vec::new();
         for &shard in &shards {
             problems.extend(check_shard(client, shard, repair, report).await?);
         }
@@ -50,7 +51,8 @@ async fn check_borders(
                 return Err(unexpected("the result of a check of shards"));
             };
             for wrong in wrong {
-                let (key, repaired) = ((wrong.subject, wrong.count), false);
+                let key = (wrong.subject, wrong.count);
+                let repaired = false;
                 problems.insert(key, CountProblem { wrong, repaired });
             }
             if problems.len() >= DISAGREEMENTS_MAX {
@@ -84,7 +86,8 @@ async fn check_shard(
             problem.repaired |= problem.wrong.repairable || !more;
         }
         for wrong in found {
-            let (key, repaired) = ((wrong.subject, wrong.count), false);
+            let key = (wrong.subject, wrong.count);
+            let repaired = false;
             problems.insert(key, CountProblem { wrong, repaired });
         }
         report.more_wrong_counts = had_more || more;

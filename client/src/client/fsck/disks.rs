@@ -168,7 +168,8 @@ impl Disks {
     }
 
     async fn send(&self, map: &ClusterMap, disk: DiskId, request: Inspect) -> Result<Inspected> {
-        let (peer, request) = (peer_of(map, disk)?, DataRequest::Inspect(request));
+        let peer = peer_of(map, disk)?;
+        let request = DataRequest::Inspect(request);
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let error = match self.transport.data(&peer, &request, TIMEOUT).await {

@@ -134,7 +134,8 @@ impl Checker {
         results: &mpsc::Sender<Examined>,
     ) -> Result<()> {
         while !chunks.is_empty() {
-            let (mut count, mut bytes) = (0, 0);
+            let mut count = 0;
+            let mut bytes = 0;
             while count < chunks.len().min(CHECK_CHUNKS_MAX)
                 && (!self.deep || bytes < DEEP_BATCH_LEN_MAX)
             {
@@ -301,7 +302,8 @@ impl Checker {
     ) -> Result<()> {
         let mut requests = JoinSet::new();
         for (location, asked) in questions {
-            let (checker, access) = (Arc::clone(self), access.clone());
+            let checker = Arc::clone(self);
+            let access = access.clone();
             requests.spawn(async move {
                 let (places, chunks): (Vec<usize>, Vec<CommittedChunk>) = asked.into_iter().unzip();
                 let verdicts = checker.disks.check(&access, location, &chunks, deep).await;

@@ -30,7 +30,8 @@ impl Client {
         selection: &Selection,
         mut visit: impl FnMut(FileUse),
     ) -> Result<()> {
-        let (mut from, mut last) = (None, None::<FileUse>);
+        let mut from = None;
+        let mut last = None::<FileUse>;
         loop {
             let selection = selection.clone();
             let reply = self

@@ -83,10 +83,8 @@ impl Finding {
     /// A complete member must have the fragment of its position. A backfilling member's missing fragment matters only
     /// if no other disk of the row may have it.
     fn judge_fragment(&mut self, row: &Row, index: FragmentIndex, verdicts: &Verdicts) {
-        let (fragment, member) = (
-            Some(index),
-            row.members.get(index.position()).copied().flatten(),
-        );
+        let fragment = Some(index);
+        let member = row.members.get(index.position()).copied().flatten();
         let verdict = |disk: DiskId| verdicts.get(&(disk, fragment)).copied();
         let mut sources = row.sources().into_iter();
         let is_found = sources.any(|disk| verdict(disk) == Some(Verdict::Good));

@@ -67,7 +67,8 @@ impl Checker {
         repairs: Vec<Repair>,
         findings: &mut [Finding],
     ) -> Result<()> {
-        let (mut waiting, mut running) = (repairs.into_iter(), JoinSet::new());
+        let mut waiting = repairs.into_iter();
+        let mut running = JoinSet::new();
         loop {
             while running.len() < REPAIRS_AT_ONCE
                 && let Some((finding, replica, location, chunk)) = waiting.next()
@@ -79,7 +80,8 @@ impl Checker {
                     bad.repair_error = Some(Error::new(Code::NotYet, text));
                     continue;
                 }
-                let (checker, access) = (Arc::clone(self), access.clone());
+                let checker = Arc::clone(self);
+                let access = access.clone();
                 running.spawn(async move {
                     let result = checker.disks.repair(&access, location, chunk).await;
                     (finding, replica, result)

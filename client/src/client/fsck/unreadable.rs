@@ -63,7 +63,8 @@ impl Unreadable {
     /// The worst state of a file's chunks, or `None` if all of them can be read.
     pub async fn state_of(&self, file: &Attr) -> Result<Option<FileState>> {
         let may_be_affected = !self.is_empty() && file.kind == FileKind::File && file.size > 0;
-        let (mut worst, mut next) = (None, may_be_affected.then_some(0));
+        let mut worst = None;
+        let mut next = may_be_affected.then_some(0);
         while let Some(offset) = next {
             let (chunks, end) = chunks_from(&self.client, file.inode, offset).await?;
             let states = chunks.iter().filter_map(|chunk| self.chunks.get(chunk));

@@ -24,7 +24,9 @@ impl Client {
         layout: Option<Layout>,
         (holder, call): (&str, CallKey),
     ) -> Result<(Attr, WriteLease)> {
-        let (name, mode, holder) = (name.to_vec(), mode.into(), holder.to_owned());
+        let name = name.to_vec();
+        let mode = mode.into();
+        let holder = holder.to_owned();
         self.leased(LeaseOp::Create {
             parent,
             name,

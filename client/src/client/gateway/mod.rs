@@ -133,7 +133,8 @@ impl Client {
     /// # Errors
     /// `NotPermitted` for any other caller; `NotFound` if there is no such user.
     pub async fn sign_for_user(&self, user: &str, message: &[u8]) -> Result<[u8; 32]> {
-        let (user, message) = (user.to_owned(), message.to_vec());
+        let user = user.to_owned();
+        let message = message.to_vec();
         self.secret(GatewayOp::Sign { user, message }).await
     }
 

@@ -98,7 +98,8 @@ impl LeasedWriter {
             self.part.inode,
             self.part.generation,
         );
-        let (part, end) = (std::mem::replace(&mut self.part, next), self.end);
+        let part = std::mem::replace(&mut self.part, next);
+        let end = self.end;
         let (sender, receiver) = watch::channel(None);
         let previous = self.previous.replace(Commit(receiver.clone()));
         task::spawn(async move {
@@ -128,7 +129,8 @@ impl Part {
         let mut retries = 0;
         while !written.is_empty() {
             let Batch { extents, receipts } = Batch::of(&written);
-            let (inode, generation) = (self.inode, self.generation);
+            let inode = self.inode;
+            let generation = self.generation;
             let op = Op::Lease(LeaseOp::Write {
                 inode,
                 generation,

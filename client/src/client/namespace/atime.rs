@@ -32,7 +32,8 @@ impl Client {
 
     /// Records a read of an inode whose attributes the caller does not have.
     pub fn note_read_inode(&self, inode: InodeId) {
-        let (access_times, act_as) = (&self.context.shared.access_times, &self.context.act_as);
+        let access_times = &self.context.shared.access_times;
+        let act_as = &self.context.act_as;
         access_times.record(inode, Nanos::now(), act_as.clone());
     }
 

@@ -60,7 +60,8 @@ impl Client {
         mode: impl Into<NewMode>,
         exclusive: bool,
     ) -> Result<Attr> {
-        let (name, mode) = (name.to_vec(), mode.into());
+        let name = name.to_vec();
+        let mode = mode.into();
         let op = Op::Create {
             parent,
             name,
@@ -90,7 +91,8 @@ impl Client {
         name: &[u8],
         mode: impl Into<NewMode>,
     ) -> Result<Attr> {
-        let (name, mode) = (name.to_vec(), mode.into());
+        let name = name.to_vec();
+        let mode = mode.into();
         attr_of(self.mutate(Op::Mkdir { parent, name, mode }).await?)
     }
 

@@ -86,7 +86,8 @@ impl Client {
                 }
             }
         }
-        let (mut inside, mut waiting) = (HashSet::new(), Vec::from_iter(seen.take(&top)));
+        let mut inside = HashSet::new();
+        let mut waiting = Vec::from_iter(seen.take(&top));
         while let Some(dir) = waiting.pop() {
             inside.insert(dir);
             waiting.extend(children.remove(&dir).unwrap_or_default());

@@ -254,7 +254,8 @@ impl Client {
         source: &DeletedEntry,
         options: UndeleteOptions,
     ) -> Result<Vec<(Vec<u8>, Candidate)>> {
-        let (dir, at) = (source.attr.inode, source.at);
+        let dir = source.attr.inode;
+        let at = source.at;
         let mut found = self.deleted_in(&source.path, dir, options).await?;
         let mut entries = self.list(dir, true);
         while source.is_whole_tree()

@@ -63,7 +63,8 @@ impl Client {
         let live = start.directory.map(|inode| (start.path, inode));
         first.below.extend(live);
 
-        let (mut emptied, mut counted) = (Vec::new(), HashSet::new());
+        let mut emptied = Vec::new();
+        let mut counted = HashSet::new();
         let mut collect = |visited: Visited| {
             for mut event in visited.events {
                 // Several deleted names can refer to one file.
@@ -134,7 +135,8 @@ impl Client {
         removed: Vec<(Vec<u8>, Removed)>,
         options: PurgeOptions,
     ) -> Result<Visited> {
-        let (mut visited, mut now) = (Visited::default(), Vec::new());
+        let mut visited = Visited::default();
+        let mut now = Vec::new();
         for (path, Removed { name, at, attr, .. }) in removed {
             let is_selected = options.before.is_none_or(|before| at.time() < before);
             let entry = DeletedEntry { path, at, attr };
@@ -159,7 +161,8 @@ impl Client {
             let is_last_name = entry.attr.kind == FileKind::File && entry.attr.links == 0;
             return Ok(if is_last_name { entry.attr.size } else { 0 });
         }
-        let (view, dir) = (View::Live, entry.attr.inode);
+        let view = View::Live;
+        let dir = entry.attr.inode;
         match self.read(Read::Usage { view, dir }).await {
             Ok(ReadReply::Usage { bytes, removed, .. }) => Ok(bytes.saturating_add(removed)),
             Err(error) if ends_walk(&error) => Err(error),

@@ -156,9 +156,11 @@ impl WritebackCache {
 
     /// Lists a directory, from the metadata cache if that has this version of it.
     async fn entries_of(&self, dir: &Attr) -> Result<Vec<DirEntry>> {
-        let (client, most) = (&self.shared.client, ADOPTED_ENTRIES_MAX as u32);
+        let client = &self.shared.client;
+        let most = ADOPTED_ENTRIES_MAX as u32;
         let mut entries = {
-            let (cached, now) = (client.metadata_cache_of(dir.inode), Instant::now());
+            let cached = client.metadata_cache_of(dir.inode);
+            let now = Instant::now();
             let same = (cached.attr(dir.inode, now)).filter(|it| it.modified_at == dir.modified_at);
             let all = same.and_then(|_| cached.entries(dir.inode, most as usize, now));
             all.unwrap_or_default()

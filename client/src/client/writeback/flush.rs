@@ -207,7 +207,8 @@ impl Shared {
     /// Applies an operation exactly once, and never in another session: other clients may own the names by then.
     async fn send(&self, session: SessionId, op: DelegationOp) -> Result<OpReply> {
         self.check_session(session)?;
-        let (op, deadline) = (Op::Delegation(op), Instant::now() + NO_DEADLINE);
+        let op = Op::Delegation(op);
+        let deadline = Instant::now() + NO_DEADLINE;
         let sessions = self.sessions(session.shard());
         let done = sessions.send_once_in(Some(session), None, op, deadline);
         Ok(done.await?.1)
@@ -331,7 +332,8 @@ impl Shared {
         let steps = coalesce(std::mem::take(&mut commit.steps)).into_iter();
         let mut outgoing: Vec<Outgoing> = steps.map(Outgoing::new).collect();
         self.upload_with_retries(session, &mut outgoing).await?;
-        let (mut rewrites, mut backoff) = (0, BACKOFF);
+        let mut rewrites = 0;
+        let mut backoff = BACKOFF;
         loop {
             let steps: Vec<_> = outgoing.iter().map(|one| one.step.clone()).collect();
             let open = steps

@@ -204,10 +204,8 @@ impl Requesting<'_> {
         dir: InodeId,
         op: DelegationOp,
     ) -> Result<(SessionId, DelegationReply)> {
-        let (sessions, deadline) = (
-            self.shared.sessions(dir.shard()),
-            client.context.meta_deadline(),
-        );
+        let sessions = self.shared.sessions(dir.shard());
+        let deadline = client.context.meta_deadline();
         self.in_doubt = Some(sessions.session(deadline).await?);
         let act_as = client.context.act_as.as_deref();
         let sent_at = Instant::now();

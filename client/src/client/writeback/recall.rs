@@ -37,7 +37,8 @@ pub async fn run(shared: Arc<Shared>) {
         };
         let session = poll.session;
         shared.confirm_lease(session).await;
-        let (body, deadline) = (MetaBody::AwaitRecall(poll), Instant::now() + POLL_TIMEOUT);
+        let body = MetaBody::AwaitRecall(poll);
+        let deadline = Instant::now() + POLL_TIMEOUT;
         let shard = shared.client.context.shared.shards.get(session.shard());
         match shard.meta.call(None, body, deadline).await {
             Ok(MetaReply::Recalled(roots)) => {

@@ -403,7 +403,8 @@ impl State {
             // Anything else may concern any tree.
             _ => return self.return_all(),
         };
-        let (one, two) = (self.find(inode), self.find(other));
+        let one = self.find(inode);
+        let two = self.find(other);
         let mut crossed = self.moved_tops(request);
         if one != two {
             crossed.extend(one.into_iter().chain(two));
@@ -429,7 +430,8 @@ impl State {
             ((parent, name), Some(_)) => self.entry(parent, name),
             (_, None) => request.cached[at],
         });
-        let (from, is_rename) = (places[0].0, matches!(request.op, Op::Rename { .. }));
+        let from = places[0].0;
+        let is_rename = matches!(request.op, Op::Rename { .. });
         let is_moved = |at: &usize| {
             let Delegation { scope, tree, .. } = &self.delegations[*at];
             let is_top = |inode: &InodeId| tree.get(*inode).is_some_and(|node| node.is_top);
@@ -559,7 +561,8 @@ impl State {
         let origin = held.last_origin(author);
         local!(self.admit(at, &origin, now)?);
         let held = &mut self.delegations[at];
-        let (bytes, files) = (len, 0);
+        let bytes = len;
+        let files = 0;
         let Some(allowance) = held.allowance.less(Allowance { bytes, files }) else {
             // The rest of the allowance goes back to the quota, and the metaserver decides.
             self.near_quota.insert(inode);

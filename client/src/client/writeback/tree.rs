@@ -274,7 +274,8 @@ impl Tree {
     pub fn apply(&mut self, op: &Op, change: Change<'_>) -> Result<Option<Effect>> {
         let Change { caller, time, .. } = change;
         let only = |subject: &InodeId| {
-            let (subject, others) = (*subject, Vec::new());
+            let subject = *subject;
+            let others = Vec::new();
             Some(Effect { subject, others })
         };
         let effect = match op {
@@ -356,7 +357,8 @@ impl Tree {
         mode: NewMode,
         change: Change<'_>,
     ) -> Result<Option<Effect>> {
-        let (Change { caller, time, .. }, subject) = (change, change.new_inode);
+        let Change { caller, time, .. } = change;
+        let subject = change.new_inode;
         if !self.is_free(caller, place)? {
             return Ok(None);
         }
@@ -428,7 +430,8 @@ impl Tree {
         mode: RenameMode,
         Change { caller, time, .. }: Change<'_>,
     ) -> Result<Option<Effect>> {
-        let (subject, replaced) = (self.lookup(caller, from)?, self.find(caller, to)?);
+        let subject = self.lookup(caller, from)?;
+        let replaced = self.find(caller, to)?;
         let is_usual = match mode {
             RenameMode::Replace => replaced != Some(subject),
             RenameMode::NoReplace => replaced.is_none(),

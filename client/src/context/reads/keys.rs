@@ -67,7 +67,8 @@ impl RequestContext {
     }
 
     async fn keys_in_shard(&self, view: View, query: KeyQuery) -> Result<(Box<KeyPage>, Remote)> {
-        let (shard, read) = (query.base.shard(), GatewayRead::Keys(Box::new(query)));
+        let shard = query.base.shard();
+        let read = GatewayRead::Keys(Box::new(query));
         match self.read_in(shard, Read::Gateway { view, read }).await? {
             ReadReply::Gateway(GatewayAnswer::Keys(page)) => Ok((page, Vec::new())),
             ReadReply::Border(border) => match *border {

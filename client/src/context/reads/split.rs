@@ -184,7 +184,9 @@ impl RequestContext {
         let last = by_shard.pop_last();
         let mut running = JoinSet::new();
         for (shard, items) in by_shard {
-            let (context, count, read) = (self.clone(), items.len(), request(items));
+            let context = self.clone();
+            let count = items.len();
+            let read = request(items);
             running.spawn(async move { (shard, count, context.read_in(shard, read).await) });
         }
         // Most reads concern one shard, and need no task.

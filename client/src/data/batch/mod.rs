@@ -161,7 +161,8 @@ impl Batches {
         range: &ChunkRange,
         timeout: Duration,
     ) -> Result<Option<Slice>> {
-        let (start, block) = (u64::from(read.offset), BLOCK_LEN as u64);
+        let start = u64::from(read.offset);
+        let block = BLOCK_LEN as u64;
         let end = start + u64::from(read.len);
         let blocks_end = end.next_multiple_of(block).min(range.chunk_len.into());
         let excess = start % block + blocks_end.saturating_sub(end);

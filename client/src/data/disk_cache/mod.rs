@@ -143,7 +143,8 @@ impl Unit {
 /// Splits a range of a chunk into units, each with the start and end of the range within it.
 fn units(range: &ChunkRange) -> impl Iterator<Item = (Unit, u32, u32)> {
     let (pool, chunk) = (range.pool, range.chunk);
-    let (start, end) = (range.offset, range.offset + range.len);
+    let start = range.offset;
+    let end = range.offset + range.len;
     (start / UNIT_LEN..end.div_ceil(UNIT_LEN)).map(move |number| {
         let base = number * UNIT_LEN;
         let unit = Unit {
@@ -238,7 +239,8 @@ impl DiskCache {
 
     /// Returns a range if all of it is cached.
     pub async fn get(self: &Arc<Self>, range: &ChunkRange) -> Option<Bytes> {
-        let (cache, wanted) = (self.clone(), range.clone());
+        let cache = self.clone();
+        let wanted = range.clone();
         let reading = task::spawn_blocking(move || cache.read(&wanted));
         let is_whole = range.offset == 0 && range.len == range.chunk_len;
         let found = reading
@@ -308,7 +310,9 @@ impl DiskCache {
         if !(is_warming || turn.is_ok()) || !self.admit(range, is_warming) {
             return Ok(());
         }
-        let (cache, range, pieces) = (self.clone(), range.clone(), pieces.to_vec());
+        let cache = self.clone();
+        let range = range.clone();
+        let pieces = pieces.to_vec();
         let writing = task::spawn_blocking(move || {
             let _turn = turn;
             cache.write(&range, &pieces)

@@ -305,7 +305,8 @@ impl Core {
             return Err(unasked());
         }
         let before = attempt.acknowledged.as_ref().map_or(0, |known| known.len);
-        let (start, more) = (attempt.start, durable.len - before);
+        let start = attempt.start;
+        let more = durable.len - before;
         attempt.acknowledged = Some(durable.clone());
         self.forget(u64::from(more));
         if !sealed {

@@ -375,7 +375,8 @@ impl Runner {
         // A stripe leaves a slow pipeline only once, because all may be slow.
         let mut may_move = true;
         loop {
-            let (plan, began) = (self.shared.core().plan(), Instant::now());
+            let plan = self.shared.core().plan();
+            let began = Instant::now();
             let before = self.shared.core().acknowledged();
             let done = match plan {
                 Plan::Done => return Ok(()),
@@ -412,7 +413,8 @@ impl Runner {
     }
 
     async fn small(&self, data: Bytes, deadline: Instant) -> Result<(), Failure> {
-        let (len, crc) = (data.len() as u32, Crc::of(&data));
+        let len = data.len() as u32;
+        let crc = Crc::of(&data);
         let (target, macs) = small::write(&self.link, self.shard, data, crc, deadline).await?;
         self.link.handle_written(&target);
         let part = self.shared.core().handle_small_written(len, crc, macs);

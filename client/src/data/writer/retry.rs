@@ -71,7 +71,8 @@ impl RetryPolicy {
 
     /// Pauses if the cluster is reclaiming space, and otherwise fails with `ClusterFull`.
     async fn wait_for_space(&mut self, error: Error, deadline: Instant) -> Result<()> {
-        let (link, now) = (&self.link, Instant::now());
+        let link = &self.link;
+        let now = Instant::now();
         let deadline = deadline.min(*self.full_since.get_or_insert(now) + SPACE_WAIT_MAX);
         link.same_host.close_files();
         if now < deadline && link.space_wait.is_worthwhile(&link.meta).await {

@@ -40,7 +40,8 @@ impl SharedFile {
     #[inline(never)]
     pub(super) fn append_now(&self, bytes: Bytes) -> BoxFuture<'_, Result<u64>> {
         Box::pin(async move {
-            let (link, len) = (&self.context.data(), bytes.len() as u64);
+            let link = &self.context.data();
+            let len = bytes.len() as u64;
             let appender = self.state().appender.take();
             let mut appender = appender.unwrap_or_else(|| Box::new((self.new_writer(), 0)));
             let (writer, end) = &mut *appender;
@@ -115,7 +116,8 @@ impl SharedFile {
         Box::pin(async move {
             self.sync_siblings().await;
             let file = Arc::clone(self);
-            let (with, wanted) = (context.clone(), set.clone());
+            let with = context.clone();
+            let wanted = set.clone();
             let task = task::spawn(async move {
                 let mut write_back = file.write_back.lock().await;
                 // Apply earlier deferred attributes first.

@@ -56,7 +56,8 @@ impl SharedFile {
     /// # Errors
     /// `Io` if there is a conflict; otherwise as for any metadata request.
     pub(super) async fn commit_session(&self) -> Result<(SessionId, Option<Version>)> {
-        let (shared, deadline) = (&self.context.shared, self.context.meta_deadline());
+        let shared = &self.context.shared;
+        let deadline = self.context.meta_deadline();
         let session = shared.sessions_of(self.inode).session(deadline).await?;
         let origin = self.state().origin;
         let Some(origin) = origin.filter(|origin| origin.session != session) else {

@@ -62,7 +62,8 @@ impl Overlay {
     pub fn range(&self, range: &Range<u64>) -> Vec<(u64, Bytes)> {
         let cut = |(offset, bytes): (&u64, &Bytes)| {
             let end = offset + bytes.len() as u64;
-            let (from, to) = (range.start.max(*offset), range.end.min(end));
+            let from = range.start.max(*offset);
+            let to = range.end.min(end);
             (from < to).then(|| {
                 let part = (from - offset) as usize..(to - offset) as usize;
                 (from, bytes.slice(part))

@@ -43,7 +43,8 @@ pub(crate) fn spawn_session_recovery(
 
 /// Opens a new session with a shard, fails the open files that were purged in the meantime, and reacquires locks.
 async fn recover(context: &RequestContext, table: &SharedFiles, shard: ShardId) {
-    let (mut files, mut locked) = (table.live(), context.shared.locks.all());
+    let mut files = table.live();
+    let mut locked = context.shared.locks.all();
     files.retain(|file| file.inode().shard() == shard);
     locked.retain(|locked| locked.inode().shard() == shard);
     if files.is_empty() && locked.is_empty() {
@@ -81,7 +82,8 @@ async fn recover(context: &RequestContext, table: &SharedFiles, shard: ShardId) 
 
 /// Starts the task that discards the buffers of the files that a restore of the metadata has failed.
 pub(crate) fn spawn_restore_watcher(shared: &Shared, table: &Arc<SharedFiles>) {
-    let (mut epochs, table) = (shared.meta.newest_epoch(), Arc::downgrade(table));
+    let mut epochs = shared.meta.newest_epoch();
+    let table = Arc::downgrade(table);
     let mut known = shared.meta.incarnation();
     task::spawn(async move {
         while epochs.changed().await.is_ok() {

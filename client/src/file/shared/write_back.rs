@@ -173,7 +173,8 @@ impl SharedFile {
     }
 
     async fn commit_durable(&self, write_back: &mut WriteBack) -> Result<()> {
-        let (begun, timeout) = (Instant::now(), self.context.shared.options.data_deadline);
+        let begun = Instant::now();
+        let timeout = self.context.shared.options.data_deadline;
         let written_at = self.written_at();
         let mut rest = std::mem::take(&mut write_back.uncommitted);
         while !rest.is_empty() {

@@ -460,7 +460,8 @@ impl MetadataCache {
         );
         let is_changed_here = |name: (InodeId, &[u8])| names_have(&watched.here, name);
         // Decide what to cache from the state at the time of the request.
-        let (mut attrs, mut names) = (Vec::new(), Vec::new());
+        let mut attrs = Vec::new();
+        let mut names = Vec::new();
         let is_as_asked = |parent, name| {
             let is_fresh = |name| self.is_fresh(sent_at, self.key(parent, Some(name)));
             self.covers(parent) && is_fresh(name) && is_fresh(ALL_NAMES)

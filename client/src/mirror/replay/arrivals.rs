@@ -45,7 +45,8 @@ impl Arrivals {
     }
 
     async fn list_linked(&self) -> Result<Paths> {
-        let (old, mut paths) = (&self.sides.old, Paths::new());
+        let old = &self.sides.old;
+        let mut paths = Paths::new();
         let visit = |path: &[u8], attr: &Attr| {
             if attr.kind != FileKind::Directory && attr.links > 1 {
                 paths.insert(attr.inode, path.to_vec());

@@ -176,7 +176,8 @@ impl Replay {
 
     /// Applies the changes of a file since the base to the target's inode `to`.
     pub(super) async fn patch(&self, file: &Attr, to: InodeId) -> Result<Attr> {
-        let (source, client) = (&self.source.client, &self.writer.client);
+        let source = &self.source.client;
+        let client = &self.writer.client;
         Progress::add(&self.transfer.progress().files, 1);
         let _slots = self.admit(file).await?;
         let mut offset = FileOffset(0);

@@ -145,7 +145,8 @@ impl Replay {
         listing: Option<OwnedSemaphorePermit>,
     ) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
-            let (mut walk, mut tasks) = (Walk::new(top), JoinSet::new());
+            let mut walk = Walk::new(top);
+            let mut tasks = JoinSet::new();
             while let Some(step) = walk.next().await {
                 std::iter::from_fn(|| tasks.try_join_next()).try_for_each(joined)?;
                 match step {
@@ -162,7 +163,8 @@ impl Replay {
                         }
                     }
                     Step::Entry((entry, directory)) => {
-                        let (slots, replay) = (self.admit(&entry.attr).await?, self.clone());
+                        let slots = self.admit(&entry.attr).await?;
+                        let replay = self.clone();
                         tasks.spawn(async move {
                             replay.add_file(entry).await?;
                             drop(slots);

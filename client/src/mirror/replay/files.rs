@@ -19,8 +19,10 @@ impl Replay {
     }
 
     async fn add_name(&self, entry: &Entry) -> Result<()> {
-        let (inode, shard) = (entry.attr.inode, entry.parent.shard());
-        let (there, kept) = (self.existing(entry).await?, self.counterparts.get(&inode));
+        let inode = entry.attr.inode;
+        let shard = entry.parent.shard();
+        let there = self.existing(entry).await?;
+        let kept = self.counterparts.get(&inode);
         match kept {
             Some(kept)
                 if there
@@ -117,7 +119,9 @@ impl Replay {
     }
 
     async fn create(&self, entry: &Entry, replaces: bool) -> Result<Attr> {
-        let (attr, parent, name) = (&entry.attr, entry.parent, || entry.name.clone());
+        let attr = &entry.attr;
+        let parent = entry.parent;
+        let name = || entry.name.clone();
         let node = |kind| Op::MakeNode {
             parent,
             name: name(),

@@ -157,8 +157,9 @@ async fn unlink_shared(client: &Client, top: InodeId) -> Result<()> {
         let below = each(level, |dir| {
             let client = client.clone();
             async move {
-                let (mut entries, mut dirs, mut shared) =
-                    (client.list(dir, true), Vec::new(), Vec::new());
+                let mut entries = client.list(dir, true);
+                let mut dirs = Vec::new();
+                let mut shared = Vec::new();
                 while let Some(entry) = entries.next().await? {
                     if entry.kind == FileKind::Directory {
                         dirs.push(entry.inode);
@@ -398,10 +399,8 @@ impl Replay {
 
     /// Moves the target's inode to the place of an entry.
     async fn rename(&self, moved: &Counterpart, entry: &Entry) -> Result<()> {
-        let (from, to) = (
-            (moved.place.0, &moved.place.1[..]),
-            (entry.parent, &entry.name[..]),
-        );
+        let from = (moved.place.0, &moved.place.1[..]);
+        let to = (entry.parent, &entry.name[..]);
         self.writer
             .client
             .rename_in(from, to, RenameMode::Replace)

@@ -28,7 +28,8 @@ pub(in crate::mirror) async fn clear(writer: &Writer) -> Result<()> {
 
 /// Returns the subdirectories.
 async fn remove_files(client: Client, dir: InodeId) -> Result<Vec<InodeId>> {
-    let (mut entries, mut below) = (client.list(dir, false), Vec::new());
+    let mut entries = client.list(dir, false);
+    let mut below = Vec::new();
     while let Some(entry) = entries.next().await? {
         match entry.kind {
             FileKind::Directory => below.push(entry.inode),
@@ -66,7 +67,8 @@ impl Replay {
         source_parent: InodeId,
         parent: InodeId,
     ) -> Result<Vec<Subdirectory>> {
-        let (mut entries, mut found) = (self.writer.client.list(parent, false), Vec::new());
+        let mut entries = self.writer.client.list(parent, false);
+        let mut found = Vec::new();
         while let Some(entry) = entries.next().await? {
             if entry.kind == FileKind::Directory {
                 found.push(Subdirectory {
@@ -119,10 +121,8 @@ impl Replay {
         if *dir == InodeId::ROOT || !client.settled(inode).await?.iter().any(|one| one.snapshots) {
             return Ok(false);
         }
-        let (outside, folder) = (
-            client.stat_inode(*dir).await?.parent,
-            format!("diverged-{id:012x}"),
-        );
+        let outside = client.stat_inode(*dir).await?.parent;
+        let folder = format!("diverged-{id:012x}");
         let aside = match client.mkdir_in(outside, folder.as_bytes(), 0o700).await {
             Err(error) if error.code == Code::Exists => {
                 client.lookup(outside, folder.as_bytes()).await?

@@ -146,10 +146,8 @@ impl Plan {
             }
         }
         let lost = each(Vec::from_iter(was), |(name, old)| {
-            let (client, parent) = (
-                sides.target.client.clone(),
-                plan.counterparts[&name.0].target.inode,
-            );
+            let client = sides.target.client.clone();
+            let parent = plan.counterparts[&name.0].target.inode;
             async move {
                 Ok((
                     client.lookup(parent, &name.1).await?,
@@ -161,7 +159,8 @@ impl Plan {
         });
         let mut replaced = HashMap::new();
         for (there, parent, name, old) in lost.await? {
-            let (successor, kept) = (is.get(&name), plan.counterparts.get_mut(&old));
+            let successor = is.get(&name);
+            let kept = plan.counterparts.get_mut(&old);
             let is_file = |attr: &Attr| attr.kind != FileKind::Directory;
             if successor.is_some_and(is_file) && is_file(&there) && kept.is_none() {
                 replaced.insert(name, there.inode);
@@ -289,7 +288,8 @@ async fn all_paths(side: &Side, files: HashSet<InodeId>) -> Result<Vec<(InodeId,
 
 /// Resolves a path of any length below the top of a tree.
 pub(super) async fn resolve(side: Side, path: Vec<u8>) -> Result<(Name, Attr)> {
-    let (mut base, mut rest) = (side.dir, &path[..]);
+    let mut base = side.dir;
+    let mut rest = &path[..];
     loop {
         let cut = rest
             .get(..PATH_LEN_MAX)

@@ -55,7 +55,8 @@ pub(in crate::mirror) fn repair<'a>(
         let name = snapshots::name(TEMPORARY, writer.id, Nanos::now()) + &suffix(base);
         let present = snapshots::take(&writer.client, writer.dir, &name).await?;
         snapshots::delete(&writer.client, &older).await?;
-        let (source, present) = (side(source, &base.source), side(&writer.client, &present));
+        let source = side(source, &base.source);
+        let present = side(&writer.client, &present);
         let all = compare(&source, &present, depth, Some(transfer.clone()))
             .await?
             .notable;
@@ -119,10 +120,8 @@ fn plan(all: &[Compared]) -> Plan {
         else {
             continue;
         };
-        let (name, there) = (
-            &pair.place.name,
-            pair.target.as_ref().map(|node| &node.attr),
-        );
+        let name = &pair.place.name;
+        let there = pair.target.as_ref().map(|node| &node.attr);
         if let Some(there) = there.filter(|_| !is_in_both(pair)) {
             plan.surplus.push(Surplus {
                 parent: pair.place.parent,

@@ -405,7 +405,9 @@ impl Client {
         swaps: &[Swap],
         reopened: &mut Reopened,
     ) -> Result<bool> {
-        let (mut done, mut removes_trees, mut most) = (0, true, AT_ONCE);
+        let mut done = 0;
+        let mut removes_trees = true;
+        let mut most = AT_ONCE;
         while done < swaps.len() {
             let some = &swaps[done..done + next(&swaps[done..], most)];
             let list = Op::List {
@@ -469,7 +471,8 @@ impl Client {
         reopened: &mut Reopened,
     ) -> Result<Plan> {
         let is_in_place = top.was.inode == top.dir;
-        let (mut plan, mut waiting) = (Plan::default(), vec![top]);
+        let mut plan = Plan::default();
+        let mut waiting = vec![top];
         while let Some(Staying {
             path,
             was,
@@ -572,7 +575,8 @@ impl Client {
     }
 
     async fn entries(&self, dir: InodeId) -> Result<BTreeMap<Vec<u8>, DirEntry>> {
-        let (mut names, mut entries) = (BTreeMap::new(), self.list(dir, true));
+        let mut names = BTreeMap::new();
+        let mut entries = self.list(dir, true);
         while let Some(entry) = entries.next().await? {
             names.insert(entry.name.clone(), entry);
         }

@@ -61,7 +61,9 @@ pub(super) async fn attached(client: &Client, top: &Attr) -> Result<HashMap<Inod
 
 /// Returns the directories of a live tree that have settings of S3, and their ancestors up to `top`.
 async fn buckets(client: &Client, top: &Attr) -> Result<HashSet<InodeId>> {
-    let (mut found, mut parents, mut level) = (HashSet::new(), HashMap::new(), vec![top.clone()]);
+    let mut found = HashSet::new();
+    let mut parents = HashMap::new();
+    let mut level = vec![top.clone()];
     while !level.is_empty() {
         let examined = each(std::mem::take(&mut level), |dir| {
             examine(client.clone(), dir)
@@ -80,7 +82,8 @@ async fn buckets(client: &Client, top: &Attr) -> Result<HashSet<InodeId>> {
 
 /// Returns a directory, whether it has settings of S3, and its subdirectories.
 async fn examine(client: Client, dir: Attr) -> Result<(InodeId, bool, Vec<Attr>)> {
-    let (mut is_bucket, mut below) = (false, Vec::new());
+    let mut is_bucket = false;
+    let mut below = Vec::new();
     let read = async {
         if dir.has_xattrs {
             is_bucket = client
@@ -118,7 +121,8 @@ pub(super) async fn private(
     was: &Attr,
     top: &Attr,
 ) -> Result<HashMap<InodeId, Metadata>> {
-    let (live, mut found) = (snapshot.live(), HashMap::new());
+    let live = snapshot.live();
+    let mut found = HashMap::new();
     let changed = compare(
         [snapshot.clone(), live.clone()],
         [Some(was.clone()), Some(top.clone())],

@@ -190,7 +190,8 @@ impl Link {
     /// Bytes that arrive over TCP are a sign of life. On a slow link, the reply to a ping would queue behind them.
     async fn silence(&self, limit_silence: bool) -> Failure {
         loop {
-            let (before, since) = (self.received(), Instant::now());
+            let before = self.received();
+            let since = Instant::now();
             let bytes_arrive = async {
                 while self.received() == before {
                     if limit_silence && since.elapsed() >= SILENCE_MAX {

@@ -122,7 +122,8 @@ impl Reads {
             return Some(TcpRead::new(link, pool, connection, turn, true));
         }
         let opening = link.try_opening()?;
-        let (pool, identity) = (Arc::downgrade(&self.pool), self.endpoint.identity());
+        let pool = Arc::downgrade(&self.pool);
+        let identity = self.endpoint.identity();
         task::spawn(async move {
             match (link.connect(&identity).await, pool.upgrade()) {
                 (Ok(connection), Some(pool)) => pool.put(link, connection),
@@ -148,7 +149,8 @@ impl Reads {
 
     /// Returns the state for the current QUIC connection to a dataserver.
     fn link(&self, peer: &net::Peer) -> Arc<Link> {
-        let (mut links, name) = (self.links(), peer.connection.peer());
+        let mut links = self.links();
+        let name = peer.connection.peer();
         if let Some(link) = links.get(name).filter(|link| !link.peer.is_closed()) {
             return Arc::clone(link);
         }

@@ -33,7 +33,8 @@ impl Context {
             }
             Keep::Permissions { .. } => Vec::new(),
         };
-        let (mut wanted, mut options) = (self.metadata(attr, xattrs), self.options());
+        let mut wanted = self.metadata(attr, xattrs);
+        let mut options = self.options();
         if self.purpose == Purpose::RestoreInPlace
             && wanted.xattrs.iter().any(|(name, _)| is_s3_setting(name))
         {

@@ -122,7 +122,9 @@ fn move_by_copy_boxed<'a>(
             transfer,
         )
         .await?;
-        let (parent, name, inode) = (here.parent.inode, here.name, attr.inode);
+        let parent = here.parent.inode;
+        let name = here.name;
+        let inode = attr.inode;
         let expectations = vec![
             Expectation::Dentry {
                 parent,

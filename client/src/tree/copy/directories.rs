@@ -191,8 +191,10 @@ impl Context {
         }
         listed.has_more = listed.entries.len() + below.len() == LIST_OPS_MAX;
         let mkdir = |entry: &Entry| {
-            let (parent, name) = (entry.parent, entry.name.clone());
-            let (mode, shard) = (self.open_mode(&entry.attr), entry.attr.inode.shard());
+            let parent = entry.parent;
+            let name = entry.name.clone();
+            let mode = self.open_mode(&entry.attr);
+            let shard = entry.attr.inode.shard();
             if self.keeps_shards {
                 Op::MkdirInShard {
                     parent,

@@ -141,7 +141,8 @@ impl Context {
         &self,
         entries: Vec<(Entry, Option<InodeId>)>,
     ) -> Vec<(Entry, Result<Option<InodeId>>)> {
-        let (mut planned, mut symlinks) = (Vec::new(), Vec::new());
+        let mut planned = Vec::new();
+        let mut symlinks = Vec::new();
         let mut done: Vec<(Entry, Result<Option<InodeId>>)> = Vec::with_capacity(entries.len());
         for (entry, mut first) in entries {
             if first
@@ -208,7 +209,8 @@ impl Context {
                 }
             }
         }
-        let (mut entries, mut changes) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut changes = Vec::new();
         for (entry, change) in made {
             match change.map_err(|error| error.context(shown(&entry.to))) {
                 Ok(change) => {
@@ -247,7 +249,8 @@ impl Context {
             .settler
             .initial(entry.parent, &wanted, options);
         let mode = self.new_mode(bits);
-        let (parent, name) = (entry.parent, entry.name.clone());
+        let parent = entry.parent;
+        let name = entry.name.clone();
         let kind = match attr.kind {
             FileKind::Fifo => NodeKind::Fifo,
             FileKind::CharDevice => NodeKind::CharDevice(attr.device),
@@ -293,7 +296,8 @@ impl Context {
             Ok(there) => there,
             Err(error) => return Err((Box::new(entry), error)),
         };
-        let (attr, to) = (&entry.attr, shown(&entry.to));
+        let attr = &entry.attr;
+        let to = shown(&entry.to);
         let refused = match &there {
             Some(there) if self.is_itself(attr, there.inode) => Some(same_file(&entry)),
             Some(there) if there.kind == FileKind::Directory => {
@@ -405,7 +409,8 @@ impl Context {
         let mut unanswered = None;
         for (file, copy) in files.iter_mut().zip(&mut copies) {
             let Ok(unnamed) = copy else { continue };
-            let (inode, mut upload) = (unnamed.inode, None);
+            let inode = unnamed.inode;
+            let mut upload = None;
             *copy = match &unanswered {
                 Some(error) => Err(Error::clone(error)),
                 None => self.assemble_one(file, unnamed, &mut upload).await,
@@ -429,7 +434,8 @@ impl Context {
         unnamed: &Attr,
         upload: &mut Option<ResumableUpload<'a>>,
     ) -> Result<Attr> {
-        let (copy, mut tries) = (unnamed.inode, 1);
+        let copy = unnamed.inode;
+        let mut tries = 1;
         loop {
             self.refresh_attr(&mut file.entry.attr).await?;
             let filled = if file.moves_data {
@@ -473,7 +479,8 @@ impl Context {
     /// # Errors
     /// `Changed` if a range that was not cloned yet has been modified since the attributes were read.
     async fn share_all(&self, file: &Planned, copy: InodeId) -> Result<()> {
-        let (view, attr) = (self.source.view(), &file.entry.attr);
+        let view = self.source.view();
+        let attr = &file.entry.attr;
         let mut steps = Steps::new(attr.size);
         while let Some((offset, len)) = steps.next() {
             let op = match view {

@@ -234,7 +234,8 @@ fn copy_directory<'a>(
 ) -> BoxFuture<'a, Result<TreeReport>> {
     Box::pin(async move {
         let top = context.top(from, &attr, to).await?;
-        let (transfer, purpose) = (context.transfer.clone(), context.purpose);
+        let transfer = context.transfer.clone();
+        let purpose = context.purpose;
         let mut copy = Copy {
             context: Arc::new(context),
             report: TreeReport::default(),

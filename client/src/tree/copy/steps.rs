@@ -18,7 +18,8 @@ pub struct Steps {
 impl Steps {
     /// Covers a file of `size` bytes.
     pub fn new(size: u64) -> Steps {
-        let (offset, step) = (0, STEP_LEN);
+        let offset = 0;
+        let step = STEP_LEN;
         Steps { size, offset, step }
     }
 

@@ -56,7 +56,8 @@ pub(super) struct Downloader<'a> {
 impl Downloader<'_> {
     /// Downloads an entry, or links it to an earlier copy of the same file.
     pub(super) async fn download(&self, entry: &Entry) -> Result<Copied> {
-        let (mut first, mut slot) = (None, None);
+        let mut first = None;
+        let mut slot = None;
         if let Some(links) = self.links.filter(|_| entry.attr.links > 1) {
             let key = source_of(self.client.view(), entry.attr.inode);
             match links.turn(key).await {
@@ -64,7 +65,9 @@ impl Downloader<'_> {
                 Turn::Copy(guard) => slot = Some(guard),
             }
         }
-        let (mut attr, mut attempt, mut unlinked) = (entry.attr.clone(), 1, None);
+        let mut attr = entry.attr.clone();
+        let mut attempt = 1;
+        let mut unlinked = None;
         let (copied, mut mismatches) = loop {
             // If the name exists after all, the attempt fails without replacing it.
             let is_unused = entry.is_in_new_directory && attempt == 1;
@@ -135,7 +138,8 @@ impl Downloader<'_> {
         replace: bool,
         attempt: u32,
     ) -> Result<(Copied, Vec<Mismatch>)> {
-        let (name, path) = (shown(&entry.remote).into_owned(), &entry.local);
+        let name = shown(&entry.remote).into_owned();
+        let path = &entry.local;
         let content = entry.content.clone().filter(|_| attempt == 1);
         let copied = match attr.kind {
             FileKind::File => {

@@ -66,7 +66,8 @@ fn get_one<'a>(
             let text = format!("{}: already exists", local.display());
             return Err(Error::new(Code::Exists, text));
         }
-        let (size, downloader) = (attr.size, single(client, transfer));
+        let size = attr.size;
+        let downloader = single(client, transfer);
         let mut entry = Entry {
             remote: remote.to_vec(),
             attr,

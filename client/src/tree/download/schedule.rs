@@ -187,7 +187,8 @@ impl Download {
     fn begin(&mut self, remote: Vec<u8>, found: Found, slot: Slot) -> Result<()> {
         let Parent { directory, names } = &*found.parent;
         let name = local_name(&found.name)?;
-        let (local, attr) = (directory.local.join(name), found.attr?);
+        let local = directory.local.join(name);
+        let attr = found.attr?;
         if attr.kind == FileKind::Directory {
             if self.destinations.contains(&attr.inode) {
                 return Err(into_itself(local.display()));
@@ -231,7 +232,8 @@ impl Download {
         let Context {
             client, transfer, ..
         } = &*self.context;
-        let (inode, local) = (directory.attr.inode, &directory.local);
+        let inode = directory.attr.inode;
+        let local = &directory.local;
         if client.view() == View::Live {
             self.destinations.extend(client.local_inode(local));
         }

@@ -107,7 +107,8 @@ fn rename_under_lock(from: &Path, to: &Path) -> io::Result<()> {
 /// Locks a directory if that is possible. After one timeout, this process no longer waits.
 fn lock_directory(path: &Path) -> Option<File> {
     static TIMED_OUT: AtomicBool = AtomicBool::new(false);
-    let (directory, begun) = (File::open(path).ok()?, Instant::now());
+    let directory = File::open(path).ok()?;
+    let begun = Instant::now();
     while flock(&directory, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
         if TIMED_OUT.load(Ordering::Relaxed) || begun.elapsed() > LOCK_TIMEOUT {
             TIMED_OUT.store(true, Ordering::Relaxed);

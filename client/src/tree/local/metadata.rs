@@ -150,7 +150,8 @@ fn take_steps(
     selection: Selection,
     stage: Stage,
 ) -> io::Result<Taken> {
-    let (before, is_all) = (node.metadata()?, selection == Selection::All);
+    let before = node.metadata()?;
+    let is_all = selection == Selection::All;
     let mut wanted = preserve::Metadata::new(&saved.attr, saved.xattrs.clone());
     wanted
         .xattrs
@@ -163,8 +164,10 @@ fn take_steps(
         ..download_options(before.gid(), saved.owners)
     };
     let mut present = preserve::Metadata::local(&before, node.xattrs()?);
-    let (mut refused, mut mismatches) = (Refused::default(), Vec::new());
-    let (mut mode_refusal, mut owner_refusal) = (None, None);
+    let mut refused = Refused::default();
+    let mut mismatches = Vec::new();
+    let mut mode_refusal = None;
+    let mut owner_refusal = None;
     let warnings = 'plans: loop {
         let plan = plan(&wanted, &present, options, stage, &refused);
         for step in &plan.steps {
@@ -293,7 +296,8 @@ impl Node<'_> {
         match step {
             Step::Mode(mode) => refusal(self.set_mode((*mode).into())),
             Step::Owner(uid, gid) => {
-                let (uid, gid) = (uid.map(|uid| uid.0), gid.map(|gid| gid.0));
+                let uid = uid.map(|uid| uid.0);
+                let gid = gid.map(|gid| gid.0);
                 let refused = refusal(self.set_owner(uid, gid))?;
                 // Some file systems ignore the change.
                 let now = self.metadata()?;

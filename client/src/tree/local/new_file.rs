@@ -275,7 +275,9 @@ impl NewFile {
     }
 
     fn name(&mut self, saved: &Saved, selection: Selection, replace: bool) -> io::Result<()> {
-        let (len, written, close_twin) = (self.at, self.written, self.close_twin);
+        let len = self.at;
+        let written = self.written;
+        let close_twin = self.close_twin;
         let file = self.open()?;
         if written < len {
             // A hole at the end.

@@ -38,7 +38,8 @@ impl Client {
     /// # Errors
     /// Errors reaching the cluster.
     pub async fn is_within(&self, inode: InodeId, dir: InodeId) -> Result<bool> {
-        let (live, mut at) = (self.live(), inode);
+        let live = self.live();
+        let mut at = inode;
         while at != dir {
             let parent = match live.stat_inode(at).await {
                 Err(error) if error.code == Code::Stale => return Ok(false),

@@ -117,7 +117,8 @@ impl Cursor {
     /// The file shrank before it was read completely.
     fn has_changed(&self) -> io::Result<bool> {
         let now = self.file.metadata()?;
-        let (len, was) = (now.len(), self.meta.len());
+        let len = now.len();
+        let was = self.meta.len();
         if self.at < was && len < was {
             return Err(io::Error::other(format!(
                 "it shrank from {was} to {len} bytes during the upload: put it again when it is not being written"

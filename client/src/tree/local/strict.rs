@@ -48,7 +48,8 @@ impl NewFile {
         owners: bool,
         replace: bool,
     ) -> Result<Named> {
-        let (path, saved) = (self.target().to_path_buf(), saved(attr, xattrs, owners));
+        let path = self.target().to_path_buf();
+        let saved = saved(attr, xattrs, owners);
         let done = self.commit_with(saved, Selection::All, replace).await?;
         Ok(Named {
             len: done.len,

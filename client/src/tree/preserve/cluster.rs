@@ -187,7 +187,8 @@ impl Settler {
             (change, steps, reply)
         };
         let submitted: Vec<_> = changes.into_iter().map(submit).collect();
-        let (mut all, mut unanswered) = (Vec::with_capacity(submitted.len()), None);
+        let mut all = Vec::with_capacity(submitted.len());
+        let mut unanswered = None;
         for (mut change, steps, reply) in submitted {
             let mut is_done = steps.is_empty();
             if let Some(reply) = reply {
@@ -246,7 +247,9 @@ impl Settler {
         stage: Stage,
     ) -> BoxFuture<'a, Result<Settled>> {
         Box::pin(async move {
-            let (mut refused, mut mismatches, mut denied) = (Refused::default(), Vec::new(), None);
+            let mut refused = Refused::default();
+            let mut mismatches = Vec::new();
+            let mut denied = None;
             let warnings = loop {
                 let plan = self.plan(change, stage, &mut refused);
                 let Some((step, error)) = take(client, change, &plan.steps).await? else {

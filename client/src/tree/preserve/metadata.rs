@@ -88,7 +88,8 @@ impl Metadata {
     /// The `rwx` bits that all selected entries of the ACL grant.
     pub(super) fn least(&self, is_selected: fn(Whose) -> bool) -> u16 {
         let Some(acl) = self.acl() else { return 0 };
-        let (mask, entries) = (acl.mask(), acl.entries().iter());
+        let mask = acl.mask();
+        let entries = acl.entries().iter();
         let selected = entries.filter(|entry| is_selected(entry.whose));
         selected.fold(7, |least, entry| match entry.whose {
             Whose::Owner | Whose::Other => least & entry.may,

@@ -414,7 +414,8 @@ impl Planner<'_> {
     }
 
     fn warnings(&self) -> Vec<Mismatch> {
-        let (wanted, now) = (self.wanted, &self.now);
+        let wanted = self.wanted;
+        let now = &self.now;
         let has_acl = wanted.acl().is_some_and(|acl| now.has_entries_of(&acl));
         let mut warnings = Vec::new();
         for (name, value) in &wanted.xattrs {

@@ -102,7 +102,8 @@ impl<'a> Parts<'a> {
         } else {
             None
         };
-        let (parent, name) = (holder.unwrap_or(self.dir), || self.name.clone());
+        let parent = holder.unwrap_or(self.dir);
+        let name = || self.name.clone();
         let mut ops = vec![
             Op::Create {
                 parent,

@@ -58,7 +58,8 @@ pub(in crate::tree) struct Journal {
 /// The part is in use or belongs to another user, or the file system has no locks.
 pub(in crate::tree) fn open(target: &Path, source: SourceId) -> io::Result<(File, Journal)> {
     temporary::remove_expired(parent_of(target)).ok();
-    let (path, fresh_path) = (path_for(target), temporary::beside(target));
+    let path = path_for(target);
+    let fresh_path = temporary::beside(target);
     let fresh = temporary::create_locked(&fresh_path)?;
     let file = reuse_or_replace(&path, fresh, &fresh_path);
     std::fs::remove_file(fresh_path).ok();
@@ -129,7 +130,8 @@ impl Journal {
         if !self.is_empty()
             && let Ok(mut opened) = LocalFile::open(path, false, None).await
         {
-            let (mut part, mut scanner) = (BoxedSource::new(&mut opened.file), Scanner::default());
+            let mut part = BoxedSource::new(&mut opened.file);
+            let mut scanner = Scanner::default();
             while let Some(entry) = self.entries.get(matching)
                 && scanner.verify(&mut part, *entry).await.unwrap_or(false)
             {

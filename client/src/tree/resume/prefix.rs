@@ -10,7 +10,8 @@ const SHORT_HOLE_LEN: u64 = 1 << 20;
 /// CRC-64/NVME, continued from the checksum `crc`. The functions that take an algorithm's name would be compiled again
 /// in this crate, and run at a fraction of the speed in a debug build.
 fn params_after(crc: u64) -> CrcParams {
-    let (polynomial, check) = (0xad93_d235_94c9_3659, 0xae8b_1486_0a79_9888);
+    let polynomial = 0xad93_d235_94c9_3659;
+    let check = 0xae8b_1486_0a79_9888;
     CrcParams::new("CRC-64/NVME", 64, polynomial, !crc, true, u64::MAX, check)
 }
 

@@ -142,7 +142,8 @@ impl<'a> ResumableUpload<'a> {
     }
 
     async fn save(&mut self, prefix: Prefix) -> Result<()> {
-        let (client, now) = (self.client, Instant::now());
+        let client = self.client;
+        let now = Instant::now();
         if self.create_at.is_some_and(|at| at <= now) {
             self.create_at = Some(now + RETRY_AFTER);
             if let Some(part) = optional(client, self.parts.create()).await? {

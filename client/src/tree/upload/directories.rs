@@ -128,7 +128,8 @@ impl Context {
         if ops.is_empty() {
             return Some(Vec::new());
         }
-        let (count, expectations) = (ops.len(), Vec::new());
+        let count = ops.len();
+        let expectations = Vec::new();
         match self.client.mutate(Op::List { expectations, ops }).await {
             Ok(OpReply::List(replies)) if replies.len() == count => {
                 replies.into_iter().map(|one| attr_of(one).ok()).collect()

@@ -74,7 +74,8 @@ impl Uploader<'_> {
         let Uploader {
             client, transfer, ..
         } = *self;
-        let (meta, place) = (&entry.meta, (entry.parent, &entry.name[..]));
+        let meta = &entry.meta;
+        let place = (entry.parent, &entry.name[..]);
         let to = path_of(&entry.remote);
         transfer.claim(place, &entry.remote, (meta.dev(), meta.ino()))?;
         let mut slot = None;
@@ -115,7 +116,8 @@ impl Uploader<'_> {
         } = *self;
         let options = &transfer.options;
         let _held = transfer.hold(entry.meta.len()).await?;
-        let (queue, mut retries) = (transfer.queue_for(entry.meta.len()), 0);
+        let queue = transfer.queue_for(entry.meta.len());
+        let mut retries = 0;
         loop {
             let progress = Some(transfer.progress.clone());
             let Opened {
@@ -167,7 +169,8 @@ impl Uploader<'_> {
         source: SourceId,
         options: &PublishOptions,
     ) -> Result<Attr> {
-        let (client, place) = (self.client, (entry.parent, &entry.name[..]));
+        let client = self.client;
+        let place = (entry.parent, &entry.name[..]);
         let unnamed = client.begin_upload(entry.parent).await?;
         let mut upload = Box::pin(ResumableUpload::start(client, place, &unnamed, source)).await?;
         let published = async {
@@ -198,7 +201,8 @@ impl Uploader<'_> {
             .transfer
             .settler
             .initial(entry.parent, &wanted, options);
-        let (parent, name) = (entry.parent, entry.name.clone());
+        let parent = entry.parent;
+        let name = entry.name.clone();
         let op = if kind.is_symlink() {
             let target = std::fs::read_link(path).map_err(unreadable)?;
             Op::Symlink {

@@ -109,7 +109,8 @@ pub async fn put_stream(
     let progress = &transfer.progress;
     let stored = async {
         let place = client.resolve_through(remote).await?;
-        let (parent, name) = (place.parent.inode, &place.name[..]);
+        let parent = place.parent.inode;
+        let name = &place.name[..];
         Progress::add(&progress.files_total, 1);
         // No two streams are the same source.
         transfer.claim((parent, name), remote, (u64::MAX, rand::random()))?;
@@ -222,7 +223,8 @@ fn put_tree_boxed<'a>(
         let mode = directory_mode(local, &meta, transfer);
         let (attr, is_new) = make_top(client, local, mode, remote).await?;
         let counting = {
-            let (local, progress) = (local.to_path_buf(), transfer.progress.clone());
+            let local = local.to_path_buf();
+            let progress = transfer.progress.clone();
             task::spawn_blocking(move || count(&local, &progress))
         };
         let links = transfer.destinations.as_ref();

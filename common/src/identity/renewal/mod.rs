@@ -149,7 +149,8 @@ impl<I: Issuer> Renewer<I> {
     pub async fn check_files(&mut self) {
         let mut is_behind = false;
         for file in self.files.clone() {
-            let (current, path) = (self.identity(), file.path().to_owned());
+            let current = self.identity();
+            let path = file.path().to_owned();
             let has_expired = SystemTime::now() > current.credential().not_after;
             let Some((relation, stored)) = blocking(move || file.inspect(&current)).await.flatten()
             else {
@@ -186,7 +187,8 @@ impl<I: Issuer> Renewer<I> {
         let failure = self.renew().await.err().map(|error| error.text);
         if let Some(failure) = &failure {
             let current = self.identity();
-            let (name, now) = (current.name(), Nanos::now());
+            let name = current.name();
+            let now = Nanos::now();
             let validity = current.credential().validity();
             let text = format!(
                 "cannot renew the certificate of {} {}, which {}: {failure}",

@@ -39,7 +39,8 @@ pub(super) fn rewrite(
 
 /// Locks the directory, because the file itself is about to be replaced.
 fn lock(directory: &Path) -> io::Result<File> {
-    let (handle, deadline) = (File::open(directory)?, Instant::now() + LOCK_WAIT);
+    let handle = File::open(directory)?;
+    let deadline = Instant::now() + LOCK_WAIT;
     // Any other error means that the file system cannot lock directories, as with NFS. The last writer then wins.
     while let Err(TryLockError::WouldBlock) = handle.try_lock() {
         if Instant::now() >= deadline {
@@ -59,7 +60,8 @@ fn write_like(path: &Path, model: &Path, text: &str) -> io::Result<()> {
         .create_new(true)
         .mode(0o600)
         .open(path)?;
-    let (wanted, found) = (fs::metadata(model)?, file.metadata()?);
+    let wanted = fs::metadata(model)?;
+    let found = file.metadata()?;
     if (wanted.uid(), wanted.gid()) != (found.uid(), found.gid()) {
         fchown(&file, Some(wanted.uid()), Some(wanted.gid()))?;
     }

@@ -97,7 +97,8 @@ impl ClusterMap {
         let mut changes = changes.unwrap_or_else(|| self.rules());
         changes.exceptions.retain(|key| self.is_rule(*key));
 
-        let (known, wanted) = (self.groups(known), self.groups(wanted));
+        let known = self.groups(known);
+        let wanted = self.groups(wanted);
         let mut diff = MapDiff::from(self.page([]));
         let mut disks = BTreeSet::new();
         for (pool, pg, row) in known.union(&wanted).filter_map(|group| self.entry(*group)) {

@@ -23,7 +23,8 @@ pub struct Changes {
 impl Changes {
     /// The changes from one topology to another.
     pub fn between(before: &Topology, after: &Topology) -> Changes {
-        let (mut exceptions, none) = (BTreeSet::new(), BTreeMap::new());
+        let mut exceptions = BTreeSet::new();
+        let none = BTreeMap::new();
         for (id, pool) in &after.pools {
             let old = before.pools.get(id).map_or(&none, |old| &old.exceptions);
             let numbers = differing(old, &pool.exceptions);
@@ -88,7 +89,8 @@ impl TopologyDiff {
     pub fn new(topology: &Topology, changes: &Changes) -> TopologyDiff {
         let (servers, removed_servers) = pick(&topology.servers, changes.servers.iter());
         let (disks, removed_disks) = pick(&topology.disks, changes.disks.iter());
-        let (mut pools, mut removed_exceptions) = (BTreeMap::new(), Vec::new());
+        let mut pools = BTreeMap::new();
+        let mut removed_exceptions = Vec::new();
         for (id, pool) in &topology.pools {
             let keys = changes.exceptions.range((*id, 0)..=(*id, u32::MAX));
             let (exceptions, removed) = pick(&pool.exceptions, keys.map(|(_, number)| number));
@@ -134,7 +136,8 @@ fn pick<'a, K: Copy + Ord + 'a, V: Clone>(
     all: &BTreeMap<K, V>,
     keys: impl Iterator<Item = &'a K>,
 ) -> (BTreeMap<K, V>, Vec<K>) {
-    let (mut found, mut missing) = (BTreeMap::new(), Vec::new());
+    let mut found = BTreeMap::new();
+    let mut missing = Vec::new();
     for key in keys {
         if let Some(value) = all.get(key) {
             found.insert(*key, value.clone());

@@ -31,9 +31,11 @@ pub(super) fn racks(
     rules: &Rules<'_>,
     usable: &dyn Fn(DiskId) -> bool,
 ) -> Vec<Rack> {
-    let (mut racks, mut numbers) = (Vec::new(), BTreeMap::new());
+    let mut racks = Vec::new();
+    let mut numbers = BTreeMap::new();
     // The disks of a server mostly have consecutive ids.
-    let (mut previous, mut at) = (None, 0);
+    let mut previous = None;
+    let mut at = 0;
     for (id, disk) in &topology.disks {
         if disk.state == DiskState::Out || !rules.allows(*id) || !usable(*id) {
             continue;
@@ -57,7 +59,8 @@ pub(super) fn racks(
             });
             previous = Some((disk.server, disk.state));
         }
-        let (rack, weight) = (&mut racks[at], disk.weight.max(1));
+        let rack = &mut racks[at];
+        let weight = disk.weight.max(1);
         rack.disks.push((*id, weight));
         rack.weight += u64::from(weight);
         rack.weight_max = rack.weight_max.max(weight);
@@ -122,7 +125,9 @@ impl Ranking {
 
     /// The next disks in order, usually a few more than are `wanted`. `racks` may only shrink from call to call.
     pub(super) fn next_band(&mut self, racks: &[&Rack], wanted: usize) -> Option<Vec<DiskId>> {
-        let (pool, pg, from) = (self.pool, self.pg, self.reach?);
+        let pool = self.pool;
+        let pg = self.pg;
+        let from = self.reach?;
         let weight: u128 = racks.iter().map(|rack| u128::from(rack.weight)).sum();
         let likely = ((3 * wanted as u128 + 5) << 64).checked_div(weight)?;
         let reach = likely.max(from * GROWTH);

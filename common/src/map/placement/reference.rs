@@ -13,7 +13,8 @@ fn by_definition(
     pg: PgId,
     usable: &dyn Fn(DiskId) -> bool,
 ) -> Vec<Option<DiskId>> {
-    let (replicas, rules) = (pool.redundancy.members(), Rules::of(pool));
+    let replicas = pool.redundancy.members();
+    let rules = Rules::of(pool);
     let server = |disk: &DiskId| &topology.servers[&topology.disks[disk].server];
     let claim = |(id, disk): (&DiskId, &crate::map::Disk)| {
         let bytes = [
@@ -79,7 +80,8 @@ fn targets_equal_their_definition_in_any_topology() {
         for server in topology.servers.values_mut() {
             server.zone = below(3).to_string();
         }
-        let (bits, states) = (1 + below(32), 2 + below(12));
+        let bits = 1 + below(32);
+        let states = 2 + below(12);
         for disk in topology.disks.values_mut() {
             disk.weight = u32::MAX >> (31 - below(bits));
             disk.state = match below(states) {
@@ -106,7 +108,8 @@ fn targets_equal_their_definition_in_any_topology() {
             ..Rules::of(&pool)
         };
         let mut pool = rules.applied_to(&pool);
-        let (disks, gap) = (topology.disks.len() as u32, 2 + below(9));
+        let disks = topology.disks.len() as u32;
+        let gap = 2 + below(9);
         let usable = |disk: DiskId| disk.0 % gap != 1;
         for named in [0, 0, 0, 0, 2, 7] {
             let pg = PgId(below(1 << 20));

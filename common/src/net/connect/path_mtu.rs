@@ -40,7 +40,8 @@ impl PathMtu {
         let headers = if address.is_ipv4() { 28 } else { 48 };
         // An ICMP error lowers it during the measurement.
         let route = || route::mtu(address).map_or(limit, |mtu| mtu.min(limit));
-        let (mut passed, mut untested) = (QUESTION_LEN as u32 + headers, route());
+        let mut passed = QUESTION_LEN as u32 + headers;
+        let mut untested = route();
         let mut size = untested;
         while passed < untested {
             let probing = arrives(address, (size - headers) as usize);

@@ -293,7 +293,9 @@ impl Peers {
         if rerouting.as_ref().is_some_and(|task| !task.is_finished()) {
             return;
         }
-        let (peers, name, address) = (self.clone(), name.clone(), address.to_owned());
+        let peers = self.clone();
+        let name = name.clone();
+        let address = address.to_owned();
         *rerouting = Some(task::spawn(async move {
             if let Some(mut attempt) = attempt {
                 // The channel closes when the attempt ends.
@@ -318,7 +320,9 @@ impl Peers {
         let mut others = suggested.unwrap_or_default();
         others.retain(|other| other != address);
         if !others.is_empty() {
-            let (peers, name, mut first) = (self.clone(), name.clone(), attempt.clone());
+            let peers = self.clone();
+            let name = name.clone();
+            let mut first = attempt.clone();
             task::spawn(async move {
                 // The channel closes when the attempt ends.
                 let ended = async { while first.changed().await.is_ok() {} };
@@ -345,7 +349,9 @@ impl Peers {
             }
             attempts.insert(address.to_owned(), attempt.clone());
         }
-        let (peers, name, address) = (self.clone(), name.clone(), address.to_owned());
+        let peers = self.clone();
+        let name = name.clone();
+        let address = address.to_owned();
         task::spawn(async move {
             let ended = match peers.connect(&name, &address, &progress).await {
                 Ok(peer) => Progress::Connected(peer),
@@ -385,7 +391,8 @@ impl Peers {
         }
         if self.inner.uses_relays && connection.revision() >= Revision::V6 {
             let inner = Arc::downgrade(&self.inner);
-            let (name, address) = (name.clone(), address.to_owned());
+            let name = name.clone();
+            let address = address.to_owned();
             connection.on_suspicion(move || {
                 if let Some(inner) = inner.upgrade() {
                     Peers { inner }.start_rerouting(&name, &address, None);

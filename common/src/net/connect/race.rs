@@ -71,7 +71,8 @@ impl<'a> Race<'a> {
         let mut handshakes = JoinSet::new();
         let name = self.name;
         let start = |handshakes: &mut JoinSet<_>, address: SocketAddr, delay: Duration| {
-            let (endpoint, name) = (endpoint.clone(), name.clone());
+            let endpoint = endpoint.clone();
+            let name = name.clone();
             handshakes.spawn(async move {
                 if !delay.is_zero() {
                     sleep(delay).await;

@@ -114,7 +114,9 @@ impl Resolver {
     /// Uses a plain thread, because a hung lookup in Tokio's blocking pool would delay the runtime's shutdown.
     fn spawn(&self, host: &str, state: &watch::Sender<Host>) {
         let lookup = {
-            let (query, host, state) = (Arc::clone(&self.query), host.to_owned(), state.clone());
+            let query = Arc::clone(&self.query);
+            let host = host.to_owned();
+            let state = state.clone();
             move || {
                 let answer = query(&host);
                 state.send_modify(|state| state.finish(&host, answer));

@@ -78,7 +78,9 @@ impl Acceptor {
     /// Starts one task per socket.
     pub(super) fn start(self: &Arc<Self>, sockets: &Sockets) -> Vec<JoinHandle<()>> {
         let start = |quic: &quinn::Endpoint| {
-            let (acceptor, quic, sockets) = (Arc::clone(self), quic.clone(), sockets.clone());
+            let acceptor = Arc::clone(self);
+            let quic = quic.clone();
+            let sockets = sockets.clone();
             task::spawn(async move {
                 while let Some(incoming) = quic.accept().await {
                     if sockets.open_connections() < CONNECTIONS_MAX {
@@ -100,7 +102,8 @@ impl Acceptor {
             }
             return;
         }
-        let (remote, now) = (canonical(incoming.remote_address()), Instant::now());
+        let remote = canonical(incoming.remote_address());
+        let now = Instant::now();
         let is_server = is_of_server(&incoming.orig_dst_cid());
         let mut backlog = lock(&self.backlog);
         if !backlog.admit(remote.ip(), is_server, now) {
@@ -145,7 +148,8 @@ impl Acceptor {
 
     async fn welcome(&self, incoming: Incoming, route: Route) -> Result<Connection> {
         let settings = self.settings.get();
-        let (remote, role) = (incoming.remote_address(), settings.identity.name().role);
+        let remote = incoming.remote_address();
+        let role = settings.identity.name().role;
         let profile = LinkProfile::of_incoming(remote.ip(), incoming.local_ip());
         let mut link = Link::to(remote, profile, role);
         let large_windows = match role {

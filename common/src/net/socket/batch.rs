@@ -90,7 +90,8 @@ impl Batch {
         let Some(envelope) = self.envelope else {
             return false;
         };
-        let (segment_len, len) = (envelope.segment_len, transmit.contents.len());
+        let segment_len = envelope.segment_len;
+        let len = transmit.contents.len();
         let has_same_segments = match transmit.segment_size {
             Some(other) => other == segment_len,
             None => len <= segment_len,

@@ -48,7 +48,8 @@ impl Sockets {
         let threads = tokio::runtime::Handle::current().metrics().num_workers();
         let group = bind::bind_group(address, socket_count(threads))?;
         let address = group[0].local_addr().map_err(socket_failed)?;
-        let (seed, count) = (rand::random(), group.len());
+        let seed = rand::random();
+        let count = group.len();
         let open = |(index, socket)| {
             let ids = SocketIds { seed, index, count };
             let mut config = EndpointConfig::new(Arc::new(ResetKey::derive(secret, ids)));

@@ -63,7 +63,8 @@ impl Requests {
         let (queue, queued) = mpsc::channel(REQUESTS_IN_FLIGHT_MAX);
         let waiting = Arc::<Mutex<Waiting>>::default();
         let run = {
-            let (connection, waiting) = (connection.clone(), waiting.clone());
+            let connection = connection.clone();
+            let waiting = waiting.clone();
             async move {
                 let error = run(&connection, kind, queued, &waiting).await;
                 let mut waiting = lock(&waiting);
@@ -246,7 +247,8 @@ async fn write_frames(
 async fn read_answers(recv: &mut RecvStream, waiting: &Mutex<Waiting>) -> Result<()> {
     let lost = |why: String| Error::new(Code::Disconnected, why);
     let mut reader = FrameReader::default();
-    let (mut answers, mut answered) = (Vec::new(), Vec::new());
+    let mut answers = Vec::new();
+    let mut answered = Vec::new();
     loop {
         let piece = recv
             .read_chunk(PIECE_LEN_MAX, true)

@@ -161,11 +161,13 @@ impl State {
     /// Returns the request's ticket and the signal of its grant, or `None` if it gets no waiting place.
     pub fn enqueue(&mut self, id: ClientId, cost: usize) -> Option<(u64, oneshot::Receiver<()>)> {
         let free = self.capacity.waiting - self.total.waiting;
-        let (user, client) = (self.users.get(id.user), self.clients.get(id));
+        let user = self.users.get(id.user);
+        let client = self.clients.get(id);
         if !WAITING_PLACES.allows(free, user.waiting, client.waiting) {
             return None;
         }
-        let (ticket, (grant, granted)) = (self.next_ticket(), oneshot::channel());
+        let ticket = self.next_ticket();
+        let (grant, granted) = oneshot::channel();
         self.requests.insert((id, ticket), (cost, grant));
         self.update(id, |usage| {
             if usage.waiting == 0 {
@@ -200,7 +202,8 @@ impl State {
             && let Some((&oldest, _)) = self.requests.range((id, 0)..).next()
             && let Some((cost, grant)) = self.requests.remove(&oldest)
         {
-            let (turn, quantum) = (self.next_ticket(), self.quantum);
+            let turn = self.next_ticket();
+            let quantum = self.quantum;
             self.update(id, |usage| {
                 usage.waiting -= 1;
                 usage.held += cost;

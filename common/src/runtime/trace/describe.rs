@@ -111,7 +111,8 @@ pub fn describe_write_stream(header: &WriteChunk) {
 
 /// Notes that the current request is a stream that writes a fragment.
 pub fn describe_fragment_stream(header: &WriteFragment) {
-    let (disk, chunk) = (header.disk, header.fragment.chunk);
+    let disk = header.disk;
+    let chunk = header.fragment.chunk;
     set(on_chunk("write_fragment", Class::Stream, disk, chunk));
 }
 

@@ -113,7 +113,8 @@ pub(super) fn log_if_slow(trace: &Trace, elapsed: Duration, connection: &Connect
         return;
     };
     drop(limit);
-    let (request, peer) = (trace.request, connection.peer());
+    let request = trace.request;
+    let peer = connection.peer();
     let id = match request.id {
         Some((session, number)) => format!("{session}.{number}"),
         None => format!("p{}.{count}", std::process::id()),

@@ -37,7 +37,9 @@ fn is_separator(letter: char) -> bool {
 fn parse_clean(text: &str) -> Result<Typed<Retention>, Problem> {
     let word = |text| split_while(text, |letter| letter.is_ascii_alphabetic());
     let digits = |text| split_while(text, |letter| letter.is_ascii_digit());
-    let (mut counts, mut zone, mut note) = (Vec::new(), None, None);
+    let mut counts = Vec::new();
+    let mut zone = None;
+    let mut note = None;
     let mut rest = text.trim_start_matches(is_separator);
     if rest.is_empty() {
         return Err(Problem::Syntax);

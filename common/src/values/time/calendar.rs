@@ -187,7 +187,8 @@ impl<'a> Fields<'a> {
         let (year, month, day): (i16, i8, i8) = if first.len() == 4 {
             (number(first, 4)?, middle, number(third, 2)?)
         } else {
-            let (year, first): (i16, i8) = (number(third, 4)?, number(first, 2)?);
+            let year: i16 = number(third, 4)?;
+            let first: i8 = number(first, 2)?;
             match third.len() {
                 4 if named.is_some() || first > 12 || first == middle => (year, middle, first),
                 4 if middle > 12 => (year, first, middle),

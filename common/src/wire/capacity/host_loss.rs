@@ -67,7 +67,8 @@ impl Load<'_> {
 
     /// Tests whether groups can be complete again after a domain with this many hosts has lost one.
     fn has_spare(&self) -> impl Fn(usize) -> bool {
-        let (layout, positions) = (&self.layout, self.layout.positions());
+        let layout = &self.layout;
+        let positions = self.layout.positions();
         move |hosts: usize| {
             let lost = usize::from(hosts <= layout.per_domain);
             !layout.is_crowded && positions >= layout.redundancy.members() + lost
@@ -75,7 +76,9 @@ impl Load<'_> {
     }
 
     fn outcome(&self, competing: &BTreeMap<DiskId, u64>) -> HostLoss {
-        let (layout, bytes_on, has_spare) = (&self.layout, self.bytes_on(), self.has_spare());
+        let layout = &self.layout;
+        let bytes_on = self.bytes_on();
+        let has_spare = self.has_spare();
         if !layout.is_known || layout.domains.is_empty() {
             return HostLoss::Unknown;
         }
@@ -100,7 +103,8 @@ impl Load<'_> {
         let all: u128 = sums.iter().map(|sum| domain_max.min(*sum)).sum();
         let needed = u128::from(self.per_member) * layout.redundancy.members() as u128;
 
-        let (mut worst, mut otherwise) = ((0u128, ""), HostLoss::Fits);
+        let mut worst = (0u128, "");
+        let mut otherwise = HostLoss::Fits;
         for (places, sum) in layout.domains.iter().zip(sums) {
             if !has_spare(places.len()) {
                 otherwise = HostLoss::NoSpareHost;

@@ -160,7 +160,9 @@ pub struct Capacity {
 impl Capacity {
     /// Combines the reports of the disks with the usage of the shards. `topology` supplies racks and zones.
     pub fn of(status: &Status, topology: &Topology, usage: &Usage) -> Capacity {
-        let (mut pools, mut loads, mut all) = (Vec::new(), Vec::new(), Breakdown::default());
+        let mut pools = Vec::new();
+        let mut loads = Vec::new();
+        let mut all = Breakdown::default();
         for (id, pool, groups) in &status.pools {
             let layout = Layout::new(status, topology, pool.redundancy, &Rules::of(pool));
             let per_member = usage.pools.get(id).copied().unwrap_or_default();

@@ -86,10 +86,8 @@ impl Head {
     /// `Malformed`.
     pub fn decode(bytes: &[u8; HEAD_LEN]) -> Result<Head> {
         let [kind, a0, a1, a2, a3, b0, b1, b2, b3] = *bytes;
-        let (a, b) = (
-            u32::from_le_bytes([a0, a1, a2, a3]),
-            u32::from_le_bytes([b0, b1, b2, b3]),
-        );
+        let a = u32::from_le_bytes([a0, a1, a2, a3]);
+        let b = u32::from_le_bytes([b0, b1, b2, b3]);
         let refuse = |what: &str| {
             Err(Error::malformed(format!(
                 "a frame {what} ({kind}, {a}, {b})"

@@ -66,10 +66,8 @@ impl Slice {
     /// # Errors
     /// `Malformed` for another length; `ChecksumMismatch` if any byte of the blocks is damaged.
     pub fn verified(self, offset: u32, len: u32) -> Result<Bytes> {
-        let (end, chunk_len) = (
-            u64::from(offset) + u64::from(len),
-            u64::from(self.chunk_len),
-        );
+        let end = u64::from(offset) + u64::from(len);
+        let chunk_len = u64::from(self.chunk_len);
         if self.data.len() != len as usize || end > chunk_len {
             return Err(Error::malformed(format!(
                 "received {} bytes of a chunk of {chunk_len}, expected {len} bytes at offset {offset}",

@@ -143,7 +143,8 @@ impl Disk {
 
     /// Truncates a damaged chunk to its longest flush that verifies, if that has at least `needed` bytes.
     fn is_shortened(&self, claim: &ChunkGuard, entry: &Entry, needed: u32) -> bool {
-        let (shared, name) = (&self.0.shared, claim.name());
+        let shared = &self.0.shared;
+        let name = claim.name();
         if matches!(entry, Entry::Small { .. }) {
             return false;
         }

@@ -61,7 +61,8 @@ impl ChunkName {
     /// The file name: pool and chunk in hexadecimal, `0001-00000000000000ab`. A fragment's ends with its decimal index,
     /// `0002-00000000000000ab-f03`.
     pub fn file_name(self) -> String {
-        let (pool, chunk) = (self.cluster_pool().0, self.chunk.0);
+        let pool = self.cluster_pool().0;
+        let chunk = self.chunk.0;
         match self.fragment_index() {
             None => format!("{pool:04x}-{chunk:016x}"),
             Some(index) => format!("{pool:04x}-{chunk:016x}-f{index:02}"),

@@ -33,7 +33,8 @@ struct Share {
 impl Share {
     /// The indexes together get 1/32 of the memory and half of the cores. Outside a dataserver, `disks` is 0.
     fn of(machine: Machine, disks: usize) -> Share {
-        let (memory, cores) = (machine.memory / 32, machine.cores / 2);
+        let memory = machine.memory / 32;
+        let cores = machine.cores / 2;
         let least = memory.clamp(CACHE_LEN_MIN / 8, CACHE_LEN_MIN);
         Share {
             cache_len: memory

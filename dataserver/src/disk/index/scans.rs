@@ -70,7 +70,8 @@ impl Index {
 
     /// The stored pool numbers that have sealed chunks. Costs a seek for each of them.
     pub fn pools(&self) -> Result<Vec<PoolId>> {
-        let (mut pools, mut next) = (Vec::new(), Some(0));
+        let mut pools = Vec::new();
+        let mut next = Some(0);
         while let Some(pool) = next {
             let from = group_key(PoolId(pool), 0, ChunkId(0));
             let Some(item) = scan(&self.db, &from, &from[..1]).next() else {

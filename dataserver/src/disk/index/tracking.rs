@@ -76,11 +76,10 @@ impl Tracking<'_> {
         orders: &RangeInclusive<u64>,
         selected: impl Fn(ChunkId) -> bool,
     ) -> Result<bool> {
-        let (group, mut has_any) = (orders_of(pg, pg_count), false);
-        let (first, last) = (
-            *orders.start().max(group.start()),
-            *orders.end().min(group.end()),
-        );
+        let group = orders_of(pg, pg_count);
+        let mut has_any = false;
+        let first = *orders.start().max(group.start());
+        let last = *orders.end().min(group.end());
         for item in self.0.group(pool, first..=last, (0, ChunkId(0))) {
             let (name, _) = item?;
             if selected(name.chunk) {

@@ -133,7 +133,8 @@ impl Disk {
             Ok(records) => records,
             Err(error) => return Ok(Moved::Unreadable(error)),
         };
-        let (mut moves, mut busy) = (Vec::new(), 0);
+        let mut moves = Vec::new();
+        let mut busy = 0;
         loop {
             let next = records.next();
             if moves.len() >= MOVES_AT_ONCE || !matches!(next, Ok(Some(_))) {

@@ -128,7 +128,8 @@ impl Disk {
     /// # Errors
     /// `Busy` while the chunk is being written; `DiskFull`; disk errors.
     pub async fn undelete(&self, deleted: DeletedChunk, len: u32, crc: Crc) -> Result<bool> {
-        let (disk, DeletedChunk { name, remains }) = (self.clone(), deleted);
+        let disk = self.clone();
+        let DeletedChunk { name, remains } = deleted;
         let data = match remains {
             Remains::File(path) => {
                 return blocking(move || {
@@ -160,7 +161,8 @@ impl Disk {
     /// # Errors
     /// As [`Disk::undelete`].
     pub(crate) async fn undelete_fragment(&self, deleted: DeletedChunk, len: u32) -> Result<bool> {
-        let (disk, DeletedChunk { name, remains }) = (self.clone(), deleted);
+        let disk = self.clone();
+        let DeletedChunk { name, remains } = deleted;
         let Remains::File(path) = remains else {
             return Ok(false);
         };

@@ -116,8 +116,8 @@ pub fn examine(path: &Path, owner: Owner) -> Result<FileState> {
             // flush.
             let mut block = vec![0; BLOCK_LEN];
             for record in &records {
-                let (inside, first) =
-                    (record.len % BLOCK_LEN as u32, record.len / BLOCK_LEN as u32);
+                let inside = record.len % BLOCK_LEN as u32;
+                let first = record.len / BLOCK_LEN as u32;
                 if inside == 0 || record.len >= len {
                     continue;
                 }

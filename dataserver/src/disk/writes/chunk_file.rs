@@ -414,9 +414,11 @@ impl ChunkFile {
 
 /// The parts of `pieces` that hold this range of their bytes.
 fn slice(pieces: &[Bytes], range: Range<usize>) -> Vec<Bytes> {
-    let (mut at, mut parts) = (0, Vec::new());
+    let mut at = 0;
+    let mut parts = Vec::new();
     for piece in pieces {
-        let (start, end) = (range.start.max(at), range.end.min(at + piece.len()));
+        let start = range.start.max(at);
+        let end = range.end.min(at + piece.len());
         if start < end {
             parts.push(piece.slice(start - at..end - at));
         }

@@ -95,7 +95,8 @@ async fn round(context: &Context, plan: &mut Plan) -> Result<()> {
         plan.handle_survey(epoch, groups, Instant::now());
     }
     let space = context.blocking(|disk| disk.space()).await?;
-    let (begun, mut outcome) = (Instant::now(), Ok(()));
+    let begun = Instant::now();
+    let mut outcome = Ok(());
     for group in plan.due(begun, space.free < space.total / SHORT_OF_SPACE) {
         let compared = match plan.peer(group) {
             Some(peer) => Box::pin(compare_with_peer(context, group, peer)).await,

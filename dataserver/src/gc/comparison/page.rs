@@ -128,11 +128,10 @@ impl Page {
         let mut listings = node.comparisons.of(disk).lock_owned().await;
         let map = node.membership.map();
         let work = move |disk: &Disk| {
-            let (pool, pg) = (self.group.0, (self.group.1, self.pg_count));
-            let (span, listed) = (
-                span(self.source, self.from, next),
-                HashSet::<ChunkId>::from_iter(listed),
-            );
+            let pool = self.group.0;
+            let pg = (self.group.1, self.pg_count);
+            let span = span(self.source, self.from, next);
+            let listed = HashSet::<ChunkId>::from_iter(listed);
             let is_unlisted =
                 |chunk| span.contains(&position(self.source, chunk)) && !listed.contains(&chunk);
             for stored in disk.stored_pools(&map, pool)? {

@@ -23,7 +23,8 @@ pub async fn assemble(
     wanted: ExpectedChunk,
     sources: &[DiskId],
 ) -> Result<bool> {
-    let (mut plan, mut crc) = (Vec::new(), Crc::default());
+    let mut plan = Vec::new();
+    let mut crc = Crc::default();
     for at in (0..wanted.len).step_by(BLOCK_LEN) {
         let Some((source, block)) = find_block(node, wanted, sources, at).await else {
             return Ok(false);
@@ -68,7 +69,8 @@ async fn find_block(
 
 /// Reads and verifies one block, from a quarantined replica as well.
 async fn read_block(node: &Node, wanted: ExpectedChunk, source: DiskId, at: u32) -> Result<Frame> {
-    let (ExpectedChunk { pool, chunk, .. }, len) = (wanted, block_len(wanted, at));
+    let ExpectedChunk { pool, chunk, .. } = wanted;
+    let len = block_len(wanted, at);
     let (offset, data, crcs) = match &node.disks.find(source) {
         Ok(own) => {
             let read = move |disk: &Disk| {

@@ -30,18 +30,21 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Backfills the positions of a disk until it is dropped. Cancel-safe: a partial fragment is discarded.
 pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
     let id = disk.identity().disk;
-    let (mut schedule, mut changes) = (Schedule::default(), node.membership.changes());
+    let mut schedule = Schedule::default();
+    let mut changes = node.membership.changes();
     let mut tasks: JoinSet<Result<()>> = JoinSet::new();
     let mut running: BTreeMap<Job, AbortHandle> = BTreeMap::new();
     let mut shown: Option<BackfillWorker> = None;
     // One report is in flight at a time, and the groups that finish meanwhile share the next.
-    let (mut completed, mut reporting) = (Vec::new(), JoinSet::new());
+    let mut completed = Vec::new();
+    let mut reporting = JoinSet::new();
     loop {
         let map = Arc::clone(&changes.borrow_and_update());
         schedule.handle_groups(&map, &node.filling.of(&map, id), id, &node.moves.down());
         drop(map);
         if reporting.is_empty() && !completed.is_empty() {
-            let (node, metaservers) = (Arc::clone(&node), metaservers.clone());
+            let node = Arc::clone(&node);
+            let metaservers = metaservers.clone();
             let completed = std::mem::take(&mut completed);
             reporting.spawn(async move { Box::pin(report(&node, metaservers, completed)).await });
         }
@@ -51,8 +54,9 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
         }
         for job in selected {
             running.entry(job).or_insert_with(|| {
-                let (node, disk, metaservers) =
-                    (Arc::clone(&node), disk.clone(), metaservers.clone());
+                let node = Arc::clone(&node);
+                let disk = disk.clone();
+                let metaservers = metaservers.clone();
                 tasks.spawn(async move { fill(&node, &disk, metaservers, job).await })
             });
         }
@@ -98,8 +102,11 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
 
 /// Stores the job's fragment of every referenced chunk in its group.
 async fn fill(node: &Arc<Node>, disk: &Disk, metaservers: Metaservers, job: Job) -> Result<()> {
-    let (id, (pool, pg)) = (disk.identity().disk, job.group);
-    let (mut from, mut outcome, mut failures) = (None, Ok(()), 0);
+    let id = disk.identity().disk;
+    let (pool, pg) = job.group;
+    let mut from = None;
+    let mut outcome = Ok(());
+    let mut failures = 0;
     let mut stored = 0_u64;
     loop {
         let listing = crate::gc::comparison::Page::begin(node, job.group, from);

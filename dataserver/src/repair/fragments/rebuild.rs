@@ -102,7 +102,9 @@ async fn store(
         survey,
         failed: Mutex::default(),
     };
-    let (mut at, mut crc, mut trailer) = (0, Crc::default(), None);
+    let mut at = 0;
+    let mut crc = Crc::default();
+    let mut trailer = None;
     // Read the first frame before creating the file, so that an attempt without sources creates none.
     let mut pieces = Box::pin(sources.read_frame(at, &mut trailer)).await?;
     let mut writer = fetch::create(node, disk, stored, fetch::BUSY_WAIT).await?;
@@ -155,7 +157,8 @@ impl Sources<'_> {
 
     /// The frame of the wanted fragment at `at`. `trailer` is read when the first frame has to be computed.
     async fn read_frame(&self, at: u32, trailer: &mut Option<Trailer>) -> Result<Vec<Bytes>> {
-        let (wanted, record) = (self.wanted, &self.wanted.record);
+        let wanted = self.wanted;
+        let record = &self.wanted.record;
         let len = (wanted.stored().len - at).min(FRAME_LEN_MAX as u32);
         let not_copied = match self.fetch(wanted.index, at, len).await {
             Ok(fetched) => return Ok(fetched.pieces),
@@ -167,8 +170,8 @@ impl Sources<'_> {
                 unknown => {
                     let mut indexes = wanted.scheme.indexes();
                     let first = indexes.find(|index| !self.is_suspect(*index));
-                    let (committed, first) =
-                        ((record.len, record.crc), first.unwrap_or(wanted.index));
+                    let committed = (record.len, record.crc);
+                    let first = first.unwrap_or(wanted.index);
                     let read = erasure::read_trailer(self, wanted.scheme, Some(committed), first);
                     unknown.insert(read.await?)
                 }
@@ -183,7 +186,8 @@ impl Sources<'_> {
 
 impl FragmentSource for Sources<'_> {
     async fn fetch(&self, index: FragmentIndex, offset: u32, len: u32) -> Result<Fetched> {
-        let (pool, chunk) = (self.wanted.pool, self.wanted.record.chunk);
+        let pool = self.wanted.pool;
+        let chunk = self.wanted.record.chunk;
         let map = self.node.membership.map();
         let mut failure = Error::new(Code::ChunkMissing, "no disk has it intact");
         for &(is_quarantined, disk) in self.survey.disks(index) {

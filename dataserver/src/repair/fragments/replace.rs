@@ -25,7 +25,9 @@ pub async fn repair(
     name: ChunkName,
     silent: &mut HashSet<ServerId>,
 ) -> Result<RepairOutcome> {
-    let (map, pool, chunk) = (node.membership.map(), name.cluster_pool(), name.chunk);
+    let map = node.membership.map();
+    let pool = name.cluster_pool();
+    let chunk = name.chunk;
     let (pg, row) = map.locate(pool, chunk)?;
     let index = index_of(row, disk.identity().disk);
     let index = index.filter(|index| Some(index.0) == name.fragment_index());
@@ -50,7 +52,8 @@ pub async fn repair(
     };
     let wanted = ExpectedFragment::new(pool, scheme, record, index)?;
     // A disk that has left the group keeps every fragment that the member at its position lacks.
-    let (inside, disks) = (row.sources(), &map.topology.disks);
+    let inside = row.sources();
+    let disks = &map.topology.disks;
     let others = disks.iter();
     let others = others.filter(|(id, disk)| !inside.contains(id) && !silent.contains(&disk.server));
     let others = others.map(|(id, _)| *id).collect();

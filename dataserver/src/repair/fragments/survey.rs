@@ -57,8 +57,12 @@ impl Survey {
         disks: Vec<DiskId>,
         depth: Depth,
     ) {
-        let (pool, chunk, begun) = (wanted.pool, wanted.record.chunk, Instant::now());
-        let (mut waiting, mut asked, mut deadline) = (disks.into_iter(), JoinSet::new(), None);
+        let pool = wanted.pool;
+        let chunk = wanted.record.chunk;
+        let begun = Instant::now();
+        let mut waiting = disks.into_iter();
+        let mut asked = JoinSet::new();
+        let mut deadline = None;
         loop {
             for disk in waiting.by_ref().take(ASKED_MAX - asked.len()) {
                 let node = Arc::clone(node);

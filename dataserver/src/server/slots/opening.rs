@@ -25,7 +25,8 @@ impl Slot {
             let path = self.path.clone();
             blocking(move || check_encrypted(&path)).await?;
         }
-        let (cluster, options) = (self.all.node.cluster, self.config.borrow().disk_options());
+        let cluster = self.all.node.cluster;
+        let options = self.config.borrow().disk_options();
         let opening = match self.late.take() {
             Some(late) => late,
             None => Opening::begin(&self.path, cluster, options)?,
@@ -65,12 +66,15 @@ impl Slot {
     }
 
     async fn attach(&self, disk: &Disk) -> Result<()> {
-        let (node, metaservers, id) = (&self.all.node, &self.all.metaservers, disk.identity().disk);
+        let node = &self.all.node;
+        let metaservers = &self.all.metaservers;
+        let id = disk.identity().disk;
         if let Ok(other) = node.disks.find(id) {
             let text = format!("it is a copy of disk {id} at {}", other.path().display());
             return Err(Error::new(Code::Configuration, text));
         }
-        let (probed, confirmed) = (disk.clone(), disk.clone());
+        let probed = disk.clone();
+        let confirmed = disk.clone();
         let probe = blocking(move || Ok(probe_disk(&probed))).await?;
         self.register(probe.report.clone()).await?;
         blocking(move || confirmed.confirm_start()).await?;
@@ -85,7 +89,9 @@ impl Slot {
     /// Checks that the empty directory is not the mount point of an unmounted disk, and returns its report.
     async fn screen(&self) -> Result<DiskReport> {
         let (config, map) = (self.config.borrow().clone(), self.all.node.membership.map());
-        let (path, server, former) = (self.path.clone(), self.all.server, self.mount_point.clone());
+        let path = self.path.clone();
+        let server = self.all.server;
+        let former = self.mount_point.clone();
         let named = |disk: &Disk| (disk.identity().disk, disk.path().to_owned());
         let (found, in_use): (Vec<DiskId>, Vec<PathBuf>) =
             self.all.node.disks.list().iter().map(named).unzip();
@@ -125,7 +131,8 @@ impl Slot {
 
     /// Registers the directory, waiting for the metaservers as long as it takes, and returns the id of its disk.
     async fn register(&self, mut report: DiskReport) -> Result<DiskId> {
-        let (node, path) = (&self.all.node, self.path.clone());
+        let node = &self.all.node;
+        let path = self.path.clone();
         let volume = blocking(move || Ok(Volume::of(&path))).await?;
         // The leader treats a registration as a heartbeat. So this disk must not look ready, and no other may be
         // missing.

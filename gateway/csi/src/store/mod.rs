@@ -69,13 +69,15 @@ impl Store {
     /// It does not exist, or the client's user is an admin or not a superuser of it.
     pub fn open(client: Client, root: &[u8]) -> BoxFuture<'_, quarry_common::Result<Store>> {
         Box::pin(async move {
-            let (top, user) = (client.stat(root).await?, client.user().await?);
+            let top = client.stat(root).await?;
+            let user = client.user().await?;
             let mut is_superuser = false;
             for dir in client.registry().await?.roles.subtrees(user.uid) {
                 is_superuser |= client.is_within(top.inode, *dir).await?;
             }
             if user.admin || !is_superuser {
-                let (name, root) = (user.name, escaped(root));
+                let name = user.name;
+                let root = escaped(root);
                 let text = format!(
                     "the driver needs a superuser of {root} who is not an admin, and '{name}' is none: add a user, and run 'quarry user superuser NAME {root}'"
                 );
@@ -132,10 +134,8 @@ impl Store {
             ));
         }
         let wanted = if wanted == 0 { PAGE_MAX } else { wanted.min(PAGE_MAX) };
-        let (dir, mut found) = (
-            self.client.stat(&self.path(&[folder])).await?.inode,
-            Vec::new(),
-        );
+        let dir = self.client.stat(&self.path(&[folder])).await?.inode;
+        let mut found = Vec::new();
         let mut next = String::new();
         loop {
             let page = self

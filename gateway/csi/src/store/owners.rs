@@ -17,7 +17,8 @@ const OWNER: &str = "user.quarry.csi.node";
 pub(super) const SHARED: &str = "user.quarry.csi.shared";
 
 pub(crate) fn in_use(volume: &Volume, owner: &str) -> Failure {
-    let (id, owner) = (volume.id.as_str(), owner.escape_debug());
+    let id = volume.id.as_str();
+    let owner = owner.escape_debug();
     let text = format!(
         "volume '{id}' is for one node at a time, and node '{owner}' has it: stop its pods there, or, if that node is \
          switched off, delete it or give it the taint node.kubernetes.io/out-of-service"

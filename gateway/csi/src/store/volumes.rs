@@ -145,7 +145,8 @@ impl Store {
         source: Option<&(Id, Snapshot)>,
     ) -> Result<Option<u64>> {
         let mut quota = size.quota();
-        let (client, parameters) = (&self.client, &origin.parameters);
+        let client = &self.client;
+        let parameters = &origin.parameters;
         if let (Some(quota), Some((_, snapshot))) = (quota, source)
             && snapshot.bytes > quota
         {

@@ -38,7 +38,8 @@ impl Grant {
 
     /// Returns a grant for the caller. A proxy's rule is read again, since the cache may have missed a revocation.
     pub async fn issue(call: &Call) -> Result<Grant> {
-        let (users, caller) = (&call.gateway.users, &call.caller);
+        let users = &call.gateway.users;
+        let caller = &call.caller;
         let grant = Grant::new(&users.directory(), caller.uid, caller.real_user());
         let Some(service) = grant.real_user else {
             return Ok(grant);

@@ -36,8 +36,8 @@ impl Network {
 
     /// Returns whether the network includes an address. An IPv4-mapped address counts as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
-        let ((own, width), (other, other_width)) =
-            (bits(self.address), bits(address.to_canonical()));
+        let (own, width) = bits(self.address);
+        let (other, other_width) = bits(address.to_canonical());
         let differing = (own ^ other).checked_shr(width - self.prefix_len);
         width == other_width && differing.unwrap_or(0) == 0
     }

@@ -79,8 +79,9 @@ impl Identifier {
     pub fn decode(bytes: &[u8]) -> Option<Identifier> {
         let input = &mut bytes.get(1..)?;
         let mut name = || take_text(input).filter(|name| name.len() <= NAME_LEN_MAX);
-        let (owner, renewer, real_user) =
-            (name()?.to_owned(), name()?.to_owned(), name()?.to_owned());
+        let owner = name()?.to_owned();
+        let renewer = name()?.to_owned();
+        let real_user = name()?.to_owned();
         let identifier = Identifier {
             owner,
             renewer,

@@ -54,7 +54,9 @@ pub(crate) async fn located_blocks(
     offset: u64,
     len: u64,
 ) -> Result<LocatedBlocks> {
-    let (client, attr, block_size) = (&file.client, &file.attr, file.layout.block_size);
+    let client = &file.client;
+    let attr = &file.attr;
+    let block_size = file.layout.block_size;
     let selection = Selection::new(attr, block_size, offset, len);
     if selection.indices.end - selection.indices.start > BLOCKS_MAX {
         return Err(Class::Io.error(format!(
@@ -95,7 +97,8 @@ pub(crate) async fn located_listing(
     client: &Client,
     files: &[(&Attr, Layout)],
 ) -> Result<Vec<Option<LocatedBlocks>>> {
-    let (mut selections, mut ranges) = (Vec::new(), Vec::new());
+    let mut selections = Vec::new();
+    let mut ranges = Vec::new();
     for &(attr, layout) in files {
         if ranges.len() >= LISTED_BLOCKS {
             break;
@@ -168,7 +171,8 @@ impl<'a> Selection<'a> {
         view: View,
         hosts: &[Vec<HostShare>],
     ) -> LocatedBlocks {
-        let (inode, block_size) = (self.attr.inode, self.block_size);
+        let inode = self.attr.inode;
+        let block_size = self.block_size;
         let mut blocks = Vec::with_capacity(hosts.len());
         for (range, hosts) in self.ranges().into_iter().zip(hosts) {
             if range.len == 0 {
@@ -180,7 +184,8 @@ impl<'a> Selection<'a> {
                 bytes: share.bytes,
             });
             let locs = nodes.fit(nodes.for_reading(holders.collect()));
-            let (start, access) = (range.offset, Access::Read { view, block_size });
+            let start = range.offset;
+            let access = Access::Read { view, block_size };
             let block = (BlockId { inode, start }, range.len);
             let mut block = located_block(call, block, access, locs);
             set_opened_version(&mut block.block_token, self.attr.data_version);

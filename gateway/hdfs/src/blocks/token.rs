@@ -117,7 +117,8 @@ impl BlockToken {
 
     /// Clients parse the identifier in the data handshake, so this has Hadoop's layout, with the token as its user name.
     fn encode_for_handshake(self) -> Vec<u8> {
-        let (mut bytes, name) = (Vec::new(), STANDARD.encode(self.encode()));
+        let mut bytes = Vec::new();
+        let name = STANDARD.encode(self.encode());
         put_number(&mut bytes, self.expires_at as i64 * 1_000);
         put_number(&mut bytes, 0);
         bytes.put_u32(name.len() as u32);
@@ -141,7 +142,9 @@ impl BlockToken {
         let tag = bytes.try_get_u8().ok()?;
         let uid = Uid(bytes.try_get_u32().ok()?);
         let mut number = || bytes.try_get_u64().ok();
-        let (inode, start, expires_at) = (InodeId(number()?), number()?, number()?);
+        let inode = InodeId(number()?);
+        let start = number()?;
+        let expires_at = number()?;
         let access = match tag {
             READ_LIVE => Access::Read {
                 block_size: number()?,

@@ -148,10 +148,8 @@ pub(super) async fn run(gateway: &Gateway, streams: &mut Streams) -> Result<()> 
             }
         };
     };
-    let (mut reply, suite) = (
-        success(verified.proof.into_bytes()),
-        CipherSuite::AesCtrNopadding as i32,
-    );
+    let mut reply = success(verified.proof.into_bytes());
+    let suite = CipherSuite::AesCtrNopadding as i32;
     let wants_aes = response.protection == Protection::Privacy
         && answer
             .cipher_option

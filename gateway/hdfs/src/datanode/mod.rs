@@ -178,7 +178,8 @@ impl Connection {
                 "is missing, has expired or is not for this block",
             ));
         };
-        let (grant, users) = (token.grant(), &self.gateway.users);
+        let grant = token.grant();
+        let users = &self.gateway.users;
         grant.verify(users).await.map_err(grant_ended)?;
         self.grant.set(grant);
         self.slot.establish();

@@ -124,7 +124,8 @@ impl Intake<'_> {
         mut session: B::Session,
         reader: &mut (impl AsyncBufRead + Unpin),
     ) -> Result<(), Close> {
-        let (limits, connection_id) = (&self.shared.limits, rand::random());
+        let limits = &self.shared.limits;
+        let connection_id = rand::random();
         let connection = ClientId::unique();
         while self.wait_for_input(reader).await? {
             let slot = acquire(&self.slots, 1).await;
@@ -147,7 +148,8 @@ impl Intake<'_> {
                 Err(error) => return Err(Close::unauthorized(frame.header.call_id, error)),
             };
             let shared = Arc::clone(self.shared);
-            let (header, share) = (frame.header, connection.of_user(B::user(&session)));
+            let header = frame.header;
+            let share = connection.of_user(B::user(&session));
             let call = Box::pin(async move {
                 let outcome = match shared.calls.admit(share, 1, Duration::MAX).await {
                     Ok(_running) => execution.await,
@@ -200,7 +202,8 @@ fn respond(
     outcome: &Result<Vec<u8>>,
     slot: OwnedSemaphorePermit,
 ) -> Response {
-    let (mut bytes, mut memory) = (frame::response(header, outcome), None);
+    let mut bytes = frame::response(header, outcome);
+    let mut memory = None;
     if bytes.len() > SMALL_LEN as usize {
         let len = bytes.len().min(shared.limits.response_memory as usize) as u32;
         let budget = Arc::clone(&shared.response_memory);

@@ -51,10 +51,8 @@ fn uses_sasl(preamble: [u8; 7]) -> Result<bool, Close> {
     }
     if version != VERSION {
         let text = format!("the client speaks IPC version {version}, and the gateway {VERSION}");
-        let (code, error) = (
-            RpcErrorCode::FatalVersionMismatch,
-            Class::VersionMismatch.error(text),
-        );
+        let code = RpcErrorCode::FatalVersionMismatch;
+        let error = Class::VersionMismatch.error(text);
         return Err(Close::fatal(UNKNOWN_ID, code, error));
     }
     match authentication {

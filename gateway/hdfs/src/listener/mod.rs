@@ -40,7 +40,8 @@ async fn serve(
     peer: SocketAddr,
     slot: Slot,
 ) {
-    let (stop, slot) = (gateway.stop.clone(), Arc::new(slot));
+    let stop = gateway.stop.clone();
+    let slot = Arc::new(slot);
     let serving = async {
         stream.set_nodelay(true)?;
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_TIME);
@@ -52,7 +53,8 @@ async fn serve(
             peeked = timeout(limit, stream.peek(&mut first)) => peeked??,
             () = stop.stopped() => return Ok(()),
         };
-        let (gateway, streams) = (Arc::clone(&gateway), Streams::new(stream.into_split()));
+        let gateway = Arc::clone(&gateway);
+        let streams = Streams::new(stream.into_split());
         match first[0] {
             b'h' => {
                 let backend = GatewayBackend { gateway, peer };

@@ -82,7 +82,8 @@ pub(super) async fn set_replication(
     call: &Call,
     request: SetReplicationRequest,
 ) -> Result<SetReplicationResponse> {
-    let (path, wanted) = (&request.src, request.replication);
+    let path = &request.src;
+    let wanted = request.replication;
     let replication = u16::try_from(wanted).unwrap_or(0);
     if !(1..=REPLICATION_MAX).contains(&replication) {
         let text = format!("invalid replication {wanted} for {path}: use 1 to {REPLICATION_MAX}");
@@ -138,7 +139,8 @@ pub(super) async fn truncate(call: &Call, request: TruncateRequest) -> Result<Tr
     if once::is_repeated(call).await? {
         return Ok(TruncateResponse { result: true });
     }
-    let (path, len) = (&request.src, request.new_length);
+    let path = &request.src;
+    let len = request.new_length;
     let attr = paths::find_live(call, path).await?;
     paths::ensure_file(path, &attr)?;
     // The metaserver lets an owner truncate a read-only file.

@@ -113,7 +113,8 @@ pub(super) async fn get_datanode_report(
             .iter()
             .filter(|server| server.host == peer.host);
         let disks = servers.flat_map(|server| &server.disks);
-        let (mut total, mut free) = (0_u64, 0_u64);
+        let mut total = 0_u64;
+        let mut free = 0_u64;
         for disk in disks.filter(|disk| disk.serves != Liveness::Down) {
             total = total.saturating_add(disk.report.total);
             free = free.saturating_add(disk.report.free);

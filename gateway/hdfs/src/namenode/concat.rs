@@ -77,7 +77,9 @@ async fn find_parts(call: &Call, request: &ConcatRequest) -> Result<Vec<Part>> {
     if !(1..=SOURCES_MAX).contains(&request.srcs.len()) {
         return Err(invalid(format!("give 1 to {SOURCES_MAX} source files")));
     }
-    let (mut parts, mut seen, mut offset) = (Vec::new(), HashSet::new(), 0);
+    let mut parts = Vec::new();
+    let mut seen = HashSet::new();
+    let mut offset = 0;
     for shown in std::iter::once(&request.trg).chain(&request.srcs) {
         let path = paths::live_path(call, shown).await?;
         let found = paths::if_present(links::resolve_file(&call.client, &path).await)?;
@@ -111,7 +113,8 @@ async fn find_parts(call: &Call, request: &ConcatRequest) -> Result<Vec<Part>> {
 /// Does all in one command. Fails with `TooBig` if there are too many sources or extents for that, and with
 /// `CrossDevice` if the files are in several shards.
 async fn append_sources(call: &Call, parts: &[Part]) -> Result<(), Error> {
-    let (target, sources) = (parts[0].attr.inode, &parts[1..]);
+    let target = parts[0].attr.inode;
+    let sources = &parts[1..];
     if 2 * sources.len() > LIST_OPS_MAX {
         return Err(Error::new(Code::TooBig, "too many sources for one command"));
     }
@@ -124,7 +127,8 @@ async fn append_sources(call: &Call, parts: &[Part]) -> Result<(), Error> {
 
 /// Assembles the result in a new file over many commands, and swaps that in with one.
 async fn replace_target(call: &Call, parts: &[Part]) -> Result<(), Error> {
-    let (client, target) = (&call.client, &parts[0]);
+    let client = &call.client;
+    let target = &parts[0];
     if target.attr.links > 1 || (target.attr.uid != call.caller.uid && !call.caller.superuser) {
         let text = "a concatenation of this size, or across shards, replaces the target, which must be \
                     yours and have no hard links: use fewer or smaller sources";
@@ -163,14 +167,13 @@ async fn replace_target(call: &Call, parts: &[Part]) -> Result<(), Error> {
 
 /// Gives `temporary` the contents of all parts and the attributes of the target.
 async fn assemble(call: &Call, parts: &[Part], temporary: &Attr) -> Result<(), Error> {
-    let (client, target) = (&call.client, &parts[0].attr);
+    let client = &call.client;
+    let target = &parts[0].attr;
     for part in parts {
         let mut done = 0;
         while done < part.attr.size {
-            let (from, to) = (
-                (part.attr.inode, done),
-                (temporary.inode, part.offset + done),
-            );
+            let from = (part.attr.inode, done);
+            let to = (temporary.inode, part.offset + done);
             match client.copy_range(from, to, part.attr.size - done).await? {
                 0 => return Err(Error::new(Code::Changed, "a source was truncated")),
                 len => done += len,

@@ -22,7 +22,8 @@ pub(crate) struct Refusals(Mutex<HashMap<Uid, Instant>>);
 
 /// Returns the result of a change, or `None` if nothing has happened and the caller must resolve the path.
 pub(crate) async fn apply(call: &Call, path: &[u8], change: Change) -> Option<Result<OpReply>> {
-    let (refusals, uid) = (&call.gateway.direct_refusals.0, call.caller.uid);
+    let refusals = &call.gateway.direct_refusals.0;
+    let uid = call.caller.uid;
     if lock(refusals)
         .get(&uid)
         .is_some_and(|at| at.elapsed() < PAUSE)

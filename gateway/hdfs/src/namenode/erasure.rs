@@ -61,7 +61,8 @@ pub(super) async fn get_policy(
     call: &Call,
     request: GetErasureCodingPolicyRequest,
 ) -> Result<ErasureCodingPolicyResponse> {
-    let (found, all) = (paths::find(call, &request.src).await?, offered(call));
+    let found = paths::find(call, &request.src).await?;
+    let all = offered(call);
     let mut ec_policy = None;
     if !all.is_empty()
         && found.attr.kind == FileKind::Directory

@@ -87,7 +87,9 @@ async fn walk_by_name(client: &Client, path: &[u8]) -> Result<Resolved, Error> {
         let names = names.filter(|name| !name.is_empty());
         names.map(<[u8]>::to_vec).collect()
     };
-    let (mut at, mut names, mut links_left) = (InodeId::ROOT, reversed(path), SYMLINKS_MAX);
+    let mut at = InodeId::ROOT;
+    let mut names = reversed(path);
+    let mut links_left = SYMLINKS_MAX;
     while let Some(name) = names.pop() {
         let found = walk(client, path, at, &name).await?;
         if names.is_empty() {

@@ -66,7 +66,8 @@ async fn read_page(
     mut after: Vec<u8>,
     mut first: Option<Listing>,
 ) -> Result<Page> {
-    let (client, inode) = (&directory.client, directory.attr.inode);
+    let client = &directory.client;
+    let inode = directory.attr.inode;
     loop {
         let start = (!after.is_empty()).then_some(after.as_slice());
         let limit = PAGE_ENTRIES as u32;

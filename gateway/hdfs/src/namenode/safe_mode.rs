@@ -41,7 +41,8 @@ pub(super) async fn is_on(client: &Client) -> Result<bool> {
 
 /// Refuses a change in safe mode.
 pub(super) async fn ensure_off(call: &Call) -> Result<()> {
-    let (cache, now) = (&call.gateway.safe_mode, Instant::now());
+    let cache = &call.gateway.safe_mode;
+    let now = Instant::now();
     if cache.off_until().is_some_and(|until| now < until) {
         return Ok(());
     }
@@ -55,7 +56,8 @@ pub(super) async fn ensure_off(call: &Call) -> Result<()> {
 }
 
 async fn switch(call: &Call, on: bool) -> Result<bool> {
-    let (client, root) = (&call.client, InodeId::ROOT);
+    let client = &call.client;
+    let root = InodeId::ROOT;
     let is_superuser = call.caller.superuser || call.caller.has_claim(Claim::SuperuserOf(root));
     if !is_superuser && client.stat_inode(root).await?.uid != call.caller.uid {
         let text =

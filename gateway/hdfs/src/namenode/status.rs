@@ -172,7 +172,9 @@ pub(super) async fn get_block_locations(
     call: &Call,
     request: GetBlockLocationsRequest,
 ) -> Result<GetBlockLocationsResponse> {
-    let (path, offset, len) = (&request.src, request.offset, request.length);
+    let path = &request.src;
+    let offset = request.offset;
+    let len = request.length;
     if i64::try_from(offset.max(len)).is_err() {
         let text = format!("{path}: the offset and the length cannot be negative");
         return Err(Class::IllegalArgument.error(text));

@@ -63,11 +63,10 @@ pub(super) async fn list_open_files(
     call: &Call,
     request: ListOpenFilesRequest,
 ) -> Result<ListOpenFilesResponse> {
-    let (mut after, mut entries) = (InodeId(request.id.cast_unsigned()), Vec::new());
-    let (prefix, shards) = (
-        request.path.unwrap_or_default(),
-        call.gateway.client.shard_count().await?,
-    );
+    let mut after = InodeId(request.id.cast_unsigned());
+    let mut entries = Vec::new();
+    let prefix = request.path.unwrap_or_default();
+    let shards = call.gateway.client.shard_count().await?;
     while entries.is_empty() && after.shard().0 < shards && request.types != [BLOCKING_DECOMMISSION]
     {
         let GatewayAnswer::Leases(leases) = call

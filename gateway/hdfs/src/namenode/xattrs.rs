@@ -122,7 +122,8 @@ pub(super) async fn set_xattr(call: &Call, request: SetXattrRequest) -> Result<S
     if once::is_repeated(call).await? {
         return Ok(SetXattrResponse {});
     }
-    let (path, xattr) = (&request.src, required(request.xattr)?);
+    let path = &request.src;
+    let xattr = required(request.xattr)?;
     let flag = request
         .flag
         .and_then(|flag| XattrSetFlag::from_number(flag.cast_signed()));

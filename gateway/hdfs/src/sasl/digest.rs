@@ -34,7 +34,8 @@ impl DigestChallenge {
 
     pub fn to_bytes(&self, realm: &str) -> Vec<u8> {
         let qop: Vec<_> = self.levels.iter().map(|level| level.qop()).collect();
-        let (nonce, qop) = (&self.nonce, qop.join(","));
+        let nonce = &self.nonce;
+        let qop = qop.join(",");
         let ciphers = if self.levels.contains(&Protection::Privacy) {
             r#"cipher="3des,rc4","#
         } else {
@@ -108,7 +109,8 @@ fn directives(text: &str) -> Option<HashMap<String, String>> {
 
 /// Returns the value up to the closing quote, and what follows that.
 fn unquote(text: &str) -> Option<(String, &str)> {
-    let (mut value, mut chars) = (String::new(), text.chars());
+    let mut value = String::new();
+    let mut chars = text.chars();
     loop {
         match chars.next()? {
             '"' => return Some((value, chars.as_str())),
@@ -179,7 +181,8 @@ impl DigestResponse {
     }
 
     fn compute(&self, password: &str, method: &str) -> String {
-        let (nonce, client_nonce) = (self.nonce.as_bytes(), self.client_nonce.as_bytes());
+        let nonce = self.nonce.as_bytes();
+        let client_nonce = self.client_nonce.as_bytes();
         let session = format!(
             "{:032x}",
             u128::from_be_bytes(self.session_secret(password))

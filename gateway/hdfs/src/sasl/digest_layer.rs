@@ -118,7 +118,8 @@ impl Direction {
     }
 
     fn wrap(&mut self, message: &[u8]) -> Vec<u8> {
-        let (mut out, (mac, trailer)) = (message.to_vec(), self.sign(message));
+        let mut out = message.to_vec();
+        let (mac, trailer) = self.sign(message);
         if self.is_padded() {
             let padding = BLOCK_LEN - (message.len() + MAC_LEN) % BLOCK_LEN;
             out.resize(message.len() + padding, padding as u8);

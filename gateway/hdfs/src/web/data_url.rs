@@ -40,7 +40,8 @@ pub(super) async fn new(request: &Request, head: &Parts) -> Result<String> {
     let host = head.headers.get(HOST).map(|host| host.as_bytes());
     let host = Authority::try_from(host.unwrap_or_default())
         .map_err(|_| Class::BadParameter.error("the request needs a valid Host header"))?;
-    let (scheme, path) = (scheme(request.has_tls), head.uri.path());
+    let scheme = scheme(request.has_tls);
+    let path = head.uri.path();
     let query = head.uri.query().unwrap_or("");
     if !matches!(request.call.proof, Proof::Ticket) {
         return Ok(format!("{scheme}://{host}{path}?{query}&data=true"));

@@ -27,7 +27,8 @@ pub(super) struct Login {
 /// Hadoop's clients parse these fields. Nothing else that the gateway signs starts with `u=`.
 fn new_cookie(gateway: &Gateway, session: &Session) -> String {
     let grant = Grant::new(&gateway.users.directory(), session.caller.uid, None);
-    let (user, expiry) = (&session.user, grant.issued_at + COOKIE_LIFETIME_MILLIS);
+    let user = &session.user;
+    let expiry = grant.issued_at + COOKIE_LIFETIME_MILLIS;
     let fields = format!("u={user}&p={user}&t=kerberos&e={expiry}");
     format!(
         "{fields}&s={}",
@@ -73,8 +74,10 @@ pub(super) async fn log_in(
     head: &Parts,
     params: &Params,
 ) -> Result<Login> {
-    let (gateway, peer) = (&connection.gateway, connection.peer.ip());
-    let (sent, mut headers) = (&head.headers, HeaderMap::new());
+    let gateway = &connection.gateway;
+    let peer = connection.peer.ip();
+    let sent = &head.headers;
+    let mut headers = HeaderMap::new();
     let session = if params.get(data_url::PARAMETER).is_some() {
         let grant = data_url::grant(&gateway.signer, head, params).await?;
         Session::new(gateway, Proof::DataUrl(grant), "").await?

@@ -72,7 +72,8 @@ impl Listener {
 
     /// Serves connections until it is dropped.
     pub async fn accept(self, gateway: Arc<Gateway>) {
-        let (limits, (tls, certificate)) = (&gateway.config.limits, self.tls.unzip());
+        let limits = &gateway.config.limits;
+        let (tls, certificate) = self.tls.unzip();
         if let Some(certificate) = certificate {
             gateway.stop.spawn_cancellable(
                 "webhdfs certificate",

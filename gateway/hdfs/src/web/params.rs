@@ -156,10 +156,8 @@ pub(super) fn parse_acl(text: &str, is_removal: bool) -> Option<Vec<AclEntry>> {
 }
 
 pub(super) fn format_acl_entry(entry: &AclEntry) -> String {
-    let (scope, name) = (
-        ["", "default:"][entry.scope as usize],
-        entry.name.as_deref().unwrap_or(""),
-    );
+    let scope = ["", "default:"][entry.scope as usize];
+    let name = entry.name.as_deref().unwrap_or("");
     format!(
         "{scope}{}:{name}:{}",
         ENTRY_TYPES[entry.kind as usize], ACTIONS[entry.permissions as usize]

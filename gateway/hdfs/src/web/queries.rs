@@ -103,7 +103,8 @@ pub(super) async fn list(request: Request) -> Result<Response> {
 }
 
 pub(super) async fn run(request: &Request, op: &str) -> Result<Response> {
-    let (params, src) = (&request.params, request.path.clone());
+    let params = &request.params;
+    let src = request.path.clone();
     Ok(json(&match op {
         "GETFILELINKSTATUS" => {
             let found: GetFileLinkInfoResponse = request
@@ -189,10 +190,8 @@ pub(super) async fn run(request: &Request, op: &str) -> Result<Response> {
                 .rpc("getDelegationToken", GetDelegationTokenRequest { renewer })
                 .await?;
             let kind = if request.has_tls { "SWEBHDFS delegation" } else { "WEBHDFS delegation" };
-            let (kind, service) = (
-                params.get("kind").unwrap_or(kind).to_owned(),
-                params.get("service").unwrap_or("").to_owned(),
-            );
+            let kind = params.get("kind").unwrap_or(kind).to_owned();
+            let service = params.get("service").unwrap_or("").to_owned();
             let text = token.map(|token| {
                 format_token(&Token {
                     kind,

@@ -67,7 +67,8 @@ fn exception(error: &RemoteError) -> Response {
 
 /// URLs carry tokens, so they are never logged.
 pub(super) async fn answer(connection: &Connection, request: http::Request<Body>) -> Response {
-    let (gateway, (head, body)) = (&connection.gateway, request.into_parts());
+    let gateway = &connection.gateway;
+    let (head, body) = request.into_parts();
     let params = Params::parse(head.uri.query().unwrap_or(""));
     let mut response = match Box::pin(login::log_in(connection, &head, &params)).await {
         Ok(login) => {
@@ -141,10 +142,8 @@ async fn route(mut request: Request, head: &Parts, body: Body) -> Result<Respons
         }
     };
     let op = request.params.text("op")?.to_ascii_uppercase();
-    let (has_data, wants_url) = (
-        request.params.flag("data")?,
-        request.params.flag("noredirect")?,
-    );
+    let has_data = request.params.flag("data")?;
+    let wants_url = request.params.flag("noredirect")?;
     match (op.as_str(), has_data) {
         ("CREATE", false) => request.pending.announce(&request.path),
         ("CREATE", true) => {}
@@ -189,7 +188,8 @@ async fn route(mut request: Request, head: &Parts, body: Body) -> Result<Respons
 
 /// Breaks off an upload or a download when the caller's [`Grant`] ends.
 fn while_granted(call: &Call, body: Body) -> Result<Body> {
-    let (gateway, directory) = (Arc::clone(&call.gateway), call.gateway.users.directory());
+    let gateway = Arc::clone(&call.gateway);
+    let directory = call.gateway.users.directory();
     let of_login = || Grant::new(&directory, call.caller.uid, call.caller.real_user());
     let grant = call.proof.grant(&directory)?.unwrap_or_else(of_login);
     Ok(Body::from_stream(body.into_data_stream().map(

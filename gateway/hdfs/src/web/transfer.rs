@@ -53,8 +53,10 @@ async fn open(request: &Request) -> Result<(Found, Arc<Reader>)> {
 }
 
 pub(super) async fn download(request: &Request) -> Result<Response> {
-    let (gateway, (file, reader)) = (Arc::clone(&request.call.gateway), open(request).await?);
-    let (offset, size) = (request.params.or("offset", 0)?, file.attr.size);
+    let gateway = Arc::clone(&request.call.gateway);
+    let (file, reader) = open(request).await?;
+    let offset = request.params.or("offset", 0)?;
+    let size = file.attr.size;
     let rest = size.checked_sub(offset).ok_or_else(|| {
         Class::EndOfFile.error(format!(
             "the offset {offset} is beyond the end of the file at {size}"
@@ -89,8 +91,10 @@ pub(super) async fn download(request: &Request) -> Result<Response> {
 /// Computes the default checksum of HDFS, as its client does from the checksums of the blocks.
 pub(super) async fn checksum(request: &Request) -> Result<Value> {
     let (file, reader) = open(request).await?;
-    let (size, block_size) = (file.attr.size, file.layout.block_size);
-    let (mut md5, mut len) = (Md5::new(), 0_u64);
+    let size = file.attr.size;
+    let block_size = file.layout.block_size;
+    let mut md5 = Md5::new();
+    let mut len = 0_u64;
     for start in (0..size).step_by(block_size as usize) {
         let source = Source::new(
             &request.call.gateway,
@@ -118,7 +122,8 @@ pub(super) async fn checksum(request: &Request) -> Result<Value> {
 
 /// Creates a file or opens it for appending, with a lease for `client_name`.
 async fn lease(request: &Request, is_new: bool, client_name: String) -> Result<Option<FileStatus>> {
-    let (params, src) = (&request.params, request.path.clone());
+    let params = &request.params;
+    let src = request.path.clone();
     if !is_new {
         return Ok(request
             .rpc::<AppendResponse>(
@@ -153,10 +158,8 @@ async fn lease(request: &Request, is_new: bool, client_name: String) -> Result<O
 
 /// Succeeds when the whole body is durable. As in HDFS, a failure leaves the data written so far.
 pub(super) async fn upload(request: Request, is_new: bool, body: Body) -> Result<Response> {
-    let (client, holder) = (
-        &request.call.client,
-        format!("webhdfs-{:x}", rand::random::<u64>()),
-    );
+    let client = &request.call.client;
+    let holder = format!("webhdfs-{:x}", rand::random::<u64>());
     let inode = InodeId(
         lease(&request, is_new, holder.clone())
             .await?
@@ -193,19 +196,19 @@ async fn receive(request: &Request, writer: &mut LeasedWriter, body: Body) -> Re
     let budget = gateway.datanode.budget.of_user(request.call.caller.uid);
     let idle_timeout = gateway.config.limits.idle_timeout;
     let broken = |cause: String| Class::Io.error(format!("the upload is incomplete: {cause}"));
-    let (mut body, mut previous) = (
-        body.into_data_stream()
-            .map_err(|error| broken(error.to_string()))
-            .fuse(),
-        None,
-    );
+    let mut body = body
+        .into_data_stream()
+        .map_err(|error| broken(error.to_string()))
+        .fuse();
+    let mut previous = None;
     while let Some(first) = timeout(idle_timeout, body.try_next())
         .await
         .map_err(|error| broken(error.to_string()))??
     {
         let memory = budget.for_commit(BATCH_LEN).await;
         // Copied, so that a body in tiny pieces takes no more memory than its bytes.
-        let (mut batch, due_at) = (first.to_vec(), Instant::now() + BATCH_AGE_MAX);
+        let mut batch = first.to_vec();
+        let due_at = Instant::now() + BATCH_AGE_MAX;
         while batch.len() < BATCH_LEN
             && let Ok(Some(piece)) = timeout_at(due_at, body.next()).await
         {

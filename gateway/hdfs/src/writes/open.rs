@@ -132,7 +132,8 @@ pub(crate) async fn append(call: &Call, request: AppendRequest) -> Result<Append
         let text = format!("cannot append to {src}: it is not a regular file");
         return Err(Class::FileAlreadyExists.error(text));
     }
-    let (inode, holder) = (found.inode, (request.client_name.as_str(), call.key));
+    let inode = found.inode;
+    let holder = (request.client_name.as_str(), call.key);
     // Read first, so that a failure leaves no lease behind.
     let layout = blocks::layout(&call.client, &found).await?;
     let mut acquired = call.client.acquire_lease(inode, holder).await;
@@ -151,8 +152,10 @@ pub(crate) async fn append(call: &Call, request: AppendRequest) -> Result<Append
     let used = attr.size % layout.block_size;
     let wants_new_block = request.flag.unwrap_or(0) & CreateFlag::NewBlock as u32 != 0;
     let block = (used > 0 && !wants_new_block).then(|| {
-        let (start, generation) = (attr.size - used, lease.generation);
-        let (block, nodes) = (BlockId { inode, start }, Nodes::of(call).pipeline(&[], &[]));
+        let start = attr.size - used;
+        let generation = lease.generation;
+        let block = BlockId { inode, start };
+        let nodes = Nodes::of(call).pipeline(&[], &[]);
         located_block(call, (block, used), Access::Write { generation }, nodes)
     });
     Ok(AppendResponse {

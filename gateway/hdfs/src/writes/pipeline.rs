@@ -69,7 +69,8 @@ async fn renewed(
     pipeline: Vec<DatanodeInfo>,
 ) -> Result<LocatedBlock> {
     let (id, lease) = leased_block(call, block, holder).await?;
-    let (len, generation) = (block.num_bytes.unwrap_or(0), lease.generation);
+    let len = block.num_bytes.unwrap_or(0);
+    let generation = lease.generation;
     Ok(located_block(
         call,
         (id, len),

@@ -75,7 +75,9 @@ impl ClientFlags {
 
 /// Returns the code of an option, and the length of the data that follows.
 pub(crate) fn decode_header(mut header: &[u8]) -> io::Result<(u32, usize)> {
-    let (magic, code, len) = (header.get_u64(), header.get_u32(), header.get_u32());
+    let magic = header.get_u64();
+    let code = header.get_u32();
+    let len = header.get_u32();
     if magic != OPTION_MAGIC {
         return Err(violation("an option has the wrong magic number"));
     }

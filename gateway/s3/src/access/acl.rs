@@ -141,10 +141,11 @@ impl CannedAcl {
 
     /// The canned ACL that has exactly these grants. s3cmd reads, edits and writes such lists.
     fn from_grants(grants: &[Grant], attr: &Attr) -> Option<CannedAcl> {
-        let (mut groups, mut has_owner) = (Vec::new(), false);
+        let mut groups = Vec::new();
+        let mut has_owner = false;
         for grant in grants {
-            let (grantee, permission) =
-                (grant.grantee.as_ref()?, grant.permission.as_ref()?.as_str());
+            let grantee = grant.grantee.as_ref()?;
+            let permission = grant.permission.as_ref()?.as_str();
             if grantee.id == Some(attr.uid.0.to_string()) {
                 has_owner |= permission == Permission::FULL_CONTROL
             } else {

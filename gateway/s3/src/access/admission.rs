@@ -147,10 +147,8 @@ impl S3Access for Admission {
             .get::<Arc<Exchange>>()
             .cloned()
             .ok_or_else(not_public)?;
-        let (signer, is_guest) = (
-            extensions.remove::<Signer>(),
-            extensions.remove::<AsGuest>().is_some(),
-        );
+        let signer = extensions.remove::<Signer>();
+        let is_guest = extensions.remove::<AsGuest>().is_some();
         let pass = extensions.remove::<Pass>();
         if signer.is_some() {
             exchange.peer.slot.establish();

@@ -116,7 +116,8 @@ impl Statement {
             };
             actions.extend(*known);
         }
-        let (mut keys, mut has_bucket) = (Vec::new(), false);
+        let mut keys = Vec::new();
+        let mut has_bucket = false;
         for resource in list::<String>(self.resource)? {
             match resource
                 .strip_prefix("arn:aws:s3:::")

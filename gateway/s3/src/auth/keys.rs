@@ -45,7 +45,8 @@ struct Table {
 
 impl Table {
     fn new((keyring, limits): (Keyring, LimitsByKey)) -> Table {
-        let (mut by_name, mut by_uid) = (HashMap::new(), HashMap::new());
+        let mut by_name = HashMap::new();
+        let mut by_uid = HashMap::new();
         for (index, user) in keyring.users.iter().enumerate() {
             by_name.insert(user.name.clone(), index);
             by_uid.entry(user.uid).or_insert(index);
@@ -170,7 +171,8 @@ impl Keys {
 
     /// Looks up an access key.
     pub async fn find(&self, id: &str) -> S3Result<Key> {
-        let (asked_at, is_fresh) = (Instant::now(), self.age() < Keys::AGE_MAX);
+        let asked_at = Instant::now();
+        let is_fresh = self.age() < Keys::AGE_MAX;
         let cached = self.cache().table.find(id);
         // A key that is missing may just have been added.
         if (is_fresh && cached.is_ok()) || id.len() != ACCESS_KEY_ID_LEN {

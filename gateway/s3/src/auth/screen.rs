@@ -143,7 +143,8 @@ fn from_query(query: &Query, life_max: Duration) -> S3Result<Signature<'_>> {
             "this gateway accepts no presigned URLs"
         ));
     }
-    let (life, life_max) = (parameter("X-Amz-Expires")?, life_max.as_secs());
+    let life = parameter("X-Amz-Expires")?;
+    let life_max = life_max.as_secs();
     if !life.parse::<u64>().is_ok_and(|life| life <= life_max) {
         return Err(s3_error!(
             AuthorizationQueryParametersError,

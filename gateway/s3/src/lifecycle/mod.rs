@@ -29,7 +29,8 @@ const PAGE_LEN: u32 = 256;
 
 /// Sweeps the buckets until the future is dropped.
 pub(crate) async fn run(gateway: Arc<Gateway>) {
-    let (started_at, interval) = (Instant::now(), rules::day() / 24);
+    let started_at = Instant::now();
+    let interval = rules::day() / 24;
     loop {
         let sweep = Box::pin(sweep_all(&gateway));
         let swept = Box::pin(turns::in_turn(&gateway, started_at, interval, sweep)).await;
@@ -149,15 +150,13 @@ impl Sweep<'_> {
     async fn expire_objects(&self, rule: &Rule) -> S3Result<()> {
         let mut tally = Tally::default();
         let scanned = self.scan(rule, &mut tally).await;
-        let (
-            bucket,
-            prefix,
-            Tally {
-                expired,
-                skipped,
-                example,
-            },
-        ) = (self.bucket, rule.prefix(), tally);
+        let bucket = self.bucket;
+        let prefix = rule.prefix();
+        let Tally {
+            expired,
+            skipped,
+            example,
+        } = tally;
         if expired > 0 {
             tracing::info!(
                 bucket,
@@ -197,7 +196,8 @@ impl Sweep<'_> {
                 }
                 page => page.map_err(from_cluster)?,
             };
-            let (mut due, mut expiring) = (Vec::new(), Vec::new());
+            let mut due = Vec::new();
+            let mut expiring = Vec::new();
             for entry in &page.entries {
                 // The parts of uploads have no valid keys.
                 let key = str::from_utf8(&entry.key).unwrap_or_default();
@@ -250,7 +250,8 @@ impl Sweep<'_> {
         let Some(found) = context.client.find_object(&path).await?.found else {
             return Ok(Outcome::Kept);
         };
-        let (is_readable, found) = (found.is_readable, object::Object::from(found));
+        let is_readable = found.is_readable;
+        let found = object::Object::from(found);
         if !rule.matches_tags(&found.metadata.tags) {
             return Ok(if is_readable {
                 Outcome::Kept
@@ -258,7 +259,8 @@ impl Sweep<'_> {
                 Outcome::Skipped("the bucket's owner may not read its tags".to_owned())
             });
         }
-        let (attr, entries) = (found.attr, KeyPath::load(context, self.root, &path).await?);
+        let attr = found.attr;
+        let entries = KeyPath::load(context, self.root, &path).await?;
         let since = written_at(&attr).max(entries.since());
         if !entries.leads_to(attr.inode) || !rule.is_due(key, attr.size, since, self.now) {
             return Ok(Outcome::Kept);

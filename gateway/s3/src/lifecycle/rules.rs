@@ -93,11 +93,10 @@ fn filter(rule: &LifecycleRule) -> S3Result<LifecycleRuleAndOperator> {
 
 /// The reason why a rule cannot work as intended, if any.
 fn contradiction(rule: &LifecycleRule, filter: &LifecycleRuleAndOperator) -> Option<&'static str> {
-    let (least, most) = (
-        filter.object_size_greater_than,
-        filter.object_size_less_than,
-    );
-    let (mut tags, mut keys) = (filter.tags.iter().flatten(), HashSet::new());
+    let least = filter.object_size_greater_than;
+    let most = filter.object_size_less_than;
+    let mut tags = filter.tags.iter().flatten();
+    let mut keys = HashSet::new();
     let expiration = rule.expiration.clone().unwrap_or_default();
     if filter
         .prefix
@@ -148,7 +147,8 @@ impl Rule {
                 "a lifecycle configuration has 1 to {RULES_MAX} rules"
             ));
         }
-        let (mut enabled, mut ids) = (Vec::new(), HashSet::new());
+        let mut enabled = Vec::new();
+        let mut ids = HashSet::new();
         for given in &configuration.rules {
             if given
                 .id
@@ -182,10 +182,8 @@ impl Rule {
                 "there are no storage classes to move objects to: use 'quarry policy'"
             ));
         }
-        let (expiration, abort) = (
-            rule.expiration.clone().unwrap_or_default(),
-            rule.abort_incomplete_multipart_upload.as_ref(),
-        );
+        let expiration = rule.expiration.clone().unwrap_or_default();
+        let abort = rule.abort_incomplete_multipart_upload.as_ref();
         let expiry = match (expiration.days, expiration.date) {
             (None, None)
                 if abort.is_none()

@@ -150,7 +150,8 @@ fn parse_token(token: &str) -> S3Result<String> {
 
 fn objects(context: &Context, page: &Page, encoding: Encoding, with_owner: bool) -> Vec<Object> {
     let describe = |(key, entry): &(String, KeyEntry)| {
-        let (attr, xattr) = (&entry.attr, entry.xattr.as_deref());
+        let attr = &entry.attr;
+        let xattr = entry.xattr.as_deref();
         let checksum = Digest::of(attr, xattr).and_then(|digest| digest.checksum);
         let size = match attr.kind {
             FileKind::Directory => 0,

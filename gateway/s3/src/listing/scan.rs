@@ -140,7 +140,8 @@ fn is_key(entry: &KeyEntry) -> bool {
 
 /// Whether there are keys below a directory, or may be.
 async fn has_keys(client: &Client, dir: &KeyEntry) -> Result<bool> {
-    let (mut next, mut limit) = (Some(Vec::new()), PROBE_LIMIT);
+    let mut next = Some(Vec::new());
+    let mut limit = PROBE_LIMIT;
     while let Some(from) = next {
         let query = KeyQuery {
             base: dir.attr.inode,

@@ -125,7 +125,9 @@ async fn complete(
 async fn join(client: &Client, parts: &[&Part], to: InodeId) -> S3Result<()> {
     let mut end: u64 = 0;
     for some in parts.chunks(CLONES_AT_ONCE) {
-        let (mut expectations, mut ops, mut offsets) = (Vec::new(), Vec::new(), Vec::new());
+        let mut expectations = Vec::new();
+        let mut ops = Vec::new();
+        let mut offsets = Vec::new();
         for Part { attr, .. } in some.iter().copied() {
             expectations.push(Expectation::Data {
                 inode: attr.inode,

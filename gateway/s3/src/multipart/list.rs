@@ -188,7 +188,8 @@ pub(crate) async fn list_multipart_uploads(
     let has_more = items.len() > selection.limit && items.pop_last().is_some();
     let last = items.last_key_value().map(|(item, _)| item.clone());
     let last = last.filter(|_| has_more);
-    let (mut uploads, mut prefixes) = (Vec::new(), Vec::new());
+    let mut uploads = Vec::new();
+    let mut prefixes = Vec::new();
     for ((key, id), details) in items {
         let Some((id, (uid, initiated, scheme))) = id.zip(details) else {
             prefixes.push(key);

@@ -72,7 +72,8 @@ impl Manifest {
         uploaded: &'a [Part],
         scheme: Option<Scheme>,
     ) -> S3Result<(Vec<&'a Part>, Digest)> {
-        let (mut parts, mut checksums) = (Vec::new(), Vec::new());
+        let mut parts = Vec::new();
+        let mut checksums = Vec::new();
         for listed in &self.parts {
             let number = listed.number;
             let found = uploaded.binary_search_by_key(&number, |part| part.number);

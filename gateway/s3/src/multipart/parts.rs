@@ -57,7 +57,8 @@ pub(crate) async fn upload_part_copy(
     context: &Context,
     request: S3Request<UploadPartCopyInput>,
 ) -> S3Result<S3Response<UploadPartCopyOutput>> {
-    let (client, input) = (&context.client, request.input);
+    let client = &context.client;
+    let input = request.input;
     super::refuse_encryption(
         input.sse_customer_algorithm.is_some()
             || input.copy_source_sse_customer_algorithm.is_some(),

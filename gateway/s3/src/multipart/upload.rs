@@ -58,7 +58,8 @@ impl Upload {
         record: &Record,
     ) -> S3Result<UploadId> {
         let value = serde_json::to_vec(record).map_err(S3Error::internal_error)?;
-        let (client, top) = (&context.client, buckets::find(context, bucket).await?);
+        let client = &context.client;
+        let top = buckets::find(context, bucket).await?;
         let failed = |error| error::in_bucket(error, bucket);
         let path = key::path(context.root(), bucket, &record.key)?;
         let (dir, sharing) = UploadDir::create(context, top, &path)

@@ -35,8 +35,10 @@ impl UploadDir {
         bucket: Attr,
         path: &ObjectPath,
     ) -> Result<(UploadDir, Sharing)> {
-        let (client, uid) = (&context.client, context.user.uid);
-        let (mut dir, mut sharing) = (bucket, Sharing::default());
+        let client = &context.client;
+        let uid = context.user.uid;
+        let mut dir = bucket;
+        let mut sharing = Sharing::default();
         let mut below = path.names().into_iter();
         below.next_back();
         let mut depth = 0;
@@ -170,7 +172,8 @@ pub(super) async fn remove_if_empty(client: &Client, uploads: InodeId) -> Result
     if attr.size > 0 {
         return Ok(());
     }
-    let (parent, name) = (attr.parent, names::uploads_name(attr.uid).into_bytes());
+    let parent = attr.parent;
+    let name = names::uploads_name(attr.uid).into_bytes();
     let expectations = vec![Expectation::Dentry {
         parent,
         name: name.clone(),
@@ -214,7 +217,8 @@ pub(super) async fn remove_if_empty(client: &Client, uploads: InodeId) -> Result
     };
     // Otherwise every upload would add an entry to the bucket's list of deleted files.
     if let Some(OpReply::Attr(attr)) = replies.first() {
-        let (dir, at) = (parent, attr.modified_at);
+        let dir = parent;
+        let at = attr.modified_at;
         client.mutate(Op::PurgeRemoved { dir, name, at }).await?;
     }
     Ok(())

@@ -203,7 +203,8 @@ impl NewCopy<'_> {
     }
 
     async fn commit(&self, contents: Contents) -> quarry_common::Result<Attr> {
-        let (context, digest) = (self.context, self.digest.as_ref());
+        let context = self.context;
+        let digest = self.digest.as_ref();
         let (put, access) = self.target.put(context, contents, digest, &self.metadata);
         Box::pin(context.client.put_object_with(put, access, None)).await
     }

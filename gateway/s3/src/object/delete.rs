@@ -124,7 +124,8 @@ pub(crate) async fn delete_objects(
         }
         results.extend(join_all(deletes).await);
     }
-    let (mut deleted, mut errors) = (Vec::new(), Vec::new());
+    let mut deleted = Vec::new();
+    let mut errors = Vec::new();
     for (object, result) in objects.into_iter().zip(results) {
         match result {
             Ok(()) if input.delete.quiet == Some(true) => {}

@@ -93,7 +93,8 @@ fn plain_value(text: &str) -> Option<String> {
 }
 
 fn parse_parts(text: &str, size: u64) -> Option<Vec<u64>> {
-    let (mut parts, mut total) = (Vec::new(), 0_u64);
+    let mut parts = Vec::new();
+    let mut total = 0_u64;
     for run in text.split(',') {
         let (len, count) = run.split_once('x')?;
         let (len, count): (u64, usize) = (len.parse().ok()?, count.parse().ok()?);

@@ -50,7 +50,8 @@ macro_rules! take_selection {
 impl Selection {
     /// Checks the conditions, and returns the headers of the response and the bytes that belong in it.
     fn apply(&self, object: &Object) -> S3Result<(HeadObjectOutput, Range<u64>)> {
-        let (etag, time) = (object.etag(), last_modified(&object.attr));
+        let etag = object.etag();
+        let time = last_modified(&object.attr);
         match self.conditions.evaluate(&etag, &time) {
             Verdict::Proceed => {}
             Verdict::NotModified => return Err(not_modified(object)),
@@ -60,7 +61,8 @@ impl Selection {
         let mut output = object.metadata.to_output();
         let selected = self.bytes(object)?;
         if let Some(range) = selected.as_ref().filter(|range| !range.is_empty()) {
-            let (first, last) = (range.start, range.end - 1);
+            let first = range.start;
+            let last = range.end - 1;
             output.content_range = Some(format!("bytes {first}-{last}/{size}"));
         }
         let range = selected.unwrap_or(0..size);
@@ -161,10 +163,8 @@ pub(crate) async fn get_object(
         let version = input.version_id.as_deref();
         let object = open_contents(context, &input.bucket, &input.key, version).await?;
         let (head, range) = selection.apply(&object)?;
-        let (tags, headers) = (
-            object.metadata.tags.len(),
-            object.metadata.content_headers(),
-        );
+        let tags = object.metadata.tags.len();
+        let headers = object.metadata.content_headers();
         match Box::pin(send(context, object, range)).await {
             Ok(body) => {
                 return Ok(S3Response::with_headers(

@@ -56,7 +56,8 @@ pub(crate) async fn delete_object_tagging(
 }
 
 async fn replace(context: &Context, inode: InodeId, tags: &Pairs) -> S3Result<()> {
-    let (client, value) = (&context.client, encode(tags));
+    let client = &context.client;
+    let value = encode(tags);
     let replaced = if tags.is_empty() {
         Box::pin(client.remove_xattr_inode(inode, TAGS_XATTR)).await
     } else {

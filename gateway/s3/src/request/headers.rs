@@ -56,7 +56,8 @@ fn joined(headers: &HeaderMap, name: &str) -> String {
 
 /// Moves the content headers to the extensions, and removes the dates and ranges that RFC 9110 says to ignore.
 pub(super) fn normalize(head: &mut Parts) {
-    let (headers, mut content) = (&mut head.headers, ContentHeaders::default());
+    let headers = &mut head.headers;
+    let mut content = ContentHeaders::default();
     for name in ContentHeaders::NAMES {
         let text = joined(headers, name);
         if headers.remove(name).is_some() && !text.is_empty() {

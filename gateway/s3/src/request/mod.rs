@@ -74,7 +74,8 @@ impl Pipeline {
     }
 
     async fn authenticate(&self, mut head: Parts, mut body: Body) -> S3Result<HttpResponse> {
-        let (query, config) = (Query::of(&head.uri), &self.gateway.config);
+        let query = Query::of(&head.uri);
+        let config = &self.gateway.config;
         match auth::screen(&mut head.headers, &query, config.presigned_life_max)? {
             Signing::Anonymous => {
                 if let Some(probe) = health::Probe::of(&self.gateway, &head) {

@@ -15,10 +15,8 @@ pub(super) fn remove(domains: &Domains, head: &mut Parts) -> S3Result<()> {
     if let Some(S3Path::Object { bucket, key }) = domains.locate(head)
         && key::canonical(&key) != &*key
     {
-        let (key, query) = (
-            url_encode(key::canonical(&key)),
-            head.uri.query().unwrap_or_default(),
-        );
+        let key = url_encode(key::canonical(&key));
+        let query = head.uri.query().unwrap_or_default();
         let uri = match domains.hosted_bucket(head) {
             Some(_) => format!("/{key}?{query}"),
             None => format!("/{bucket}/{key}?{query}"),

@@ -63,7 +63,8 @@ impl Settings {
         {
             return Ok(Arc::clone(settings));
         }
-        let (started, path) = (Instant::now(), key::bucket_path(gateway.root(), bucket)?);
+        let started = Instant::now();
+        let path = key::bucket_path(gateway.root(), bucket)?;
         let settings = Arc::new(
             match Box::pin(Settings::load(gateway, bucket, &path)).await {
                 Err(error) if matches!(error.code, Code::AccessDenied | Code::NotPermitted) => {

@@ -62,10 +62,8 @@ pub(crate) async fn put_bucket_policy(
     context: &Context,
     request: S3Request<dto::PutBucketPolicyInput>,
 ) -> S3Result<S3Response<dto::PutBucketPolicyOutput>> {
-    let (bucket, text) = (
-        request.input.bucket,
-        request.input.policy.trim_start_matches('\u{feff}'),
-    );
+    let bucket = request.input.bucket;
+    let text = request.input.policy.trim_start_matches('\u{feff}');
     Policy::parse(text.as_bytes(), &bucket)?.check_new()?;
     write(context, &bucket, Kind::Policy, text.into())
         .await

@@ -249,7 +249,8 @@ impl<'a> Parser<'a> {
                 Some(_) if !seen.contains(&name) => seen.push(name),
                 Some(_) => return Err(malformed(format!("'{parent}' can have only one '{name}'"))),
                 None => {
-                    let (name, known) = (quoted(name), allowed.replace('*', "").replace(' ', ", "));
+                    let name = quoted(name);
+                    let known = allowed.replace('*', "").replace(' ', ", ");
                     return Err(malformed(format!(
                         "'{parent}' cannot contain {name}, only {known}"
                     )));

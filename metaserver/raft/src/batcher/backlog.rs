@@ -163,7 +163,8 @@ impl Backlog {
 
     /// Takes the commands that are ahead, and then others until they make `changes` changes, as far as they fit.
     fn take_ahead_and(&mut self, mut changes: usize) -> Vec<Waiting> {
-        let (mut count, mut len) = (0, 0);
+        let mut count = 0;
+        let mut len = 0;
         for next in self.waiting.iter().take(ENTRY_COMMANDS_MAX) {
             if count >= self.ahead {
                 if changes == 0 {

@@ -110,7 +110,9 @@ impl Traffic {
             self.follow_ups.retain(|id, _| recent.contains_key(id));
         }
         self.total += origin.changes;
-        let (session, changes, total) = (origin.session, origin.changes, self.total);
+        let session = origin.session;
+        let changes = origin.changes;
+        let total = self.total;
         let by_user = self.users.add(origin.user, changes, total);
         let by_session = self.sessions.add(session, changes, total);
         let by_kind = self.kinds.add(origin.kind, changes, total)

@@ -64,7 +64,8 @@ impl Raft {
         else {
             return Ok(());
         };
-        let (voters, mut differing) = (self.other_voters(), 0);
+        let voters = self.other_voters();
+        let mut differing = 0;
         for (id, address) in &voters {
             let call = self
                 .network

@@ -46,7 +46,8 @@ impl Raft {
             .ok_or_else(|| refused(to, "another transfer is in progress"))?;
         self.step_down(vote, to).await?;
         tracing::info!(metaserver = %to, "stepped down to transfer the leadership");
-        let (call, timeout) = (RaftCall::TakeOver(vote), self.handover_timeout());
+        let call = RaftCall::TakeOver(vote);
+        let timeout = self.handover_timeout();
         let asked = self.network.call(self.shard, to, &address, call, timeout);
         if let Err(error) = asked.await {
             tracing::warn!(metaserver = %to, %error, "the successor did not confirm the transfer");

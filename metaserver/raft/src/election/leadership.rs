@@ -74,7 +74,8 @@ pub(crate) struct LeadershipMonitor {
 impl LeadershipMonitor {
     /// Runs until Raft stops or `stopped` is cancelled.
     pub(crate) async fn run(self) {
-        let (mut metrics, mut roles) = (self.inner.metrics(), self.inner.server_metrics());
+        let mut metrics = self.inner.metrics();
+        let mut roles = self.inner.server_metrics();
         loop {
             tokio::select! {
                 () = self.stopped.cancelled() => break,

@@ -392,7 +392,8 @@ fn floor(own: ServerId, loss: Option<Loss>, reports: &Reports) -> Option<Floor> 
     if others.is_empty() || !members.any(|member| member.id == own && member.votes) {
         return None;
     }
-    let (mut floor, mut established) = (Floor::default(), 0);
+    let mut floor = Floor::default();
+    let mut established = 0;
     for id in &others {
         let report = reports.get(id)?.as_ref().ok()?;
         let both_are_copies = loss == Some(Loss::Copied) && report.loss == loss;

@@ -77,14 +77,16 @@ impl Raft {
         let needed = replies_needed(others.len() + 1);
         let mut asked = tokio::task::JoinSet::new();
         for (id, address) in others {
-            let (network, shard) = (self.network.clone(), self.shard);
+            let network = self.network.clone();
+            let shard = self.shard;
             asked.spawn(async move {
                 let call =
                     network.call(shard, id, &address, RaftCall::Standing, TERM_QUERY_TIMEOUT);
                 (id, call.await)
             });
         }
-        let (mut answered, mut is_first_leader) = (0, false);
+        let mut answered = 0;
+        let mut is_first_leader = false;
         while let Some(answer) = asked.join_next().await {
             let Ok((id, Ok(RaftReply::Standing(standing)))) = answer else {
                 continue;

@@ -246,7 +246,8 @@ impl ElectionTimer {
     }
 
     async fn tick_loop(self: &Arc<Self>) {
-        let (mut heard, mut ticks) = (0, 0);
+        let mut heard = 0;
+        let mut ticks = 0;
         let mut probe = JoinSet::new();
         loop {
             sleep(TICK).await;
@@ -270,7 +271,9 @@ impl ElectionTimer {
                 && !is_gone
                 && probe.is_empty()
             {
-                let (timer, leader, address) = (Arc::clone(self), *leader, address.clone());
+                let timer = Arc::clone(self);
+                let leader = *leader;
+                let address = address.clone();
                 probe.spawn(async move { timer.probe(leader, &address, now).await });
             }
             let after = if is_gone { self.timing.vote_lease() } else { self.election_timeout() };
@@ -350,7 +353,9 @@ impl ElectionTimer {
         let mut yes = 0;
         let mut asked = JoinSet::new();
         for (id, address) in others.iter().cloned() {
-            let (network, shard, call) = (self.network.clone(), self.shard, call());
+            let network = self.network.clone();
+            let shard = self.shard;
+            let call = call();
             asked.spawn(async move {
                 let call = network.call(shard, server_id(id), &address, call, within);
                 (id, call.await)
@@ -382,7 +387,8 @@ impl ElectionTimer {
         };
         let own = self.inner.metrics().borrow().id;
         let before = self.inner.metrics().borrow().vote;
-        let (heard, end) = (self.contact().heard, self.end.get());
+        let heard = self.contact().heard;
+        let end = self.end.get();
         let vote = Vote::new(before.leader_id.term + 1, own);
         let call = || RaftCall::Vote(VoteRequest::new(vote, end));
         self.begin_election();

@@ -102,7 +102,8 @@ impl Raft {
         }
 
         let config = openraft_config(&options)?;
-        let (id, timing) = (node_id(options.server), options.timing);
+        let id = node_id(options.server);
+        let timing = options.timing;
         let network = options.network.with_timing(timing, log.sync_times());
         let acknowledged = Arc::new(Acknowledged::default());
         if rejoins {

@@ -60,7 +60,8 @@ impl LogReader {
     pub fn entries(&self, from: u64, to: u64) -> Result<Vec<Bytes>> {
         let log = self.log.upgrade().ok_or_else(stopping)?;
         let to = to.min(from.saturating_add(PAGE_ENTRIES_MAX));
-        let (mut page, mut len) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut len = 0;
         for (index, entry) in (from..to).zip(log.entries(from, to, PAGE_LEN_MAX)?) {
             let payload = match entry.payload {
                 EntryPayload::Normal(bytes) => bytes,

@@ -77,7 +77,8 @@ impl Synced {
             return Ok(());
         };
         let what = if last < record.last {
-            let (last, synced) = (named(last), named(record.last));
+            let last = named(last);
+            let synced = named(record.last);
             format!("the Raft log ends at {last}, but it was synced up to {synced}")
         } else if vote.map(|vote| vote.leader_id) < record.vote {
             "the Raft log lacks the latest vote".to_owned()

@@ -102,10 +102,8 @@ impl Target {
         request: AppendEntriesRequest<Types>,
         last: LogId,
     ) -> InFlight {
-        let (range, timing) = (
-            (request.vote, request.prev_log_id, last),
-            self.network.timing(),
-        );
+        let range = (request.vote, request.prev_log_id, last);
+        let timing = self.network.timing();
         let request = codec::encode(&RaftRequest {
             shard: self.shard,
             call: RaftCall::Append(request),
@@ -138,10 +136,9 @@ impl Target {
     }
 
     async fn heartbeat(&self, request: AppendEntriesRequest<Types>) -> Result<Response> {
-        let (call, timeout) = (
-            RaftCall::Append(request),
-            self.network.timing().heartbeat_timeout() + self.network.syncs().contact_slack(),
-        );
+        let call = RaftCall::Append(request);
+        let timeout =
+            self.network.timing().heartbeat_timeout() + self.network.syncs().contact_slack();
         let reply = self
             .network
             .call(self.shard, self.id, &self.address, call, timeout);

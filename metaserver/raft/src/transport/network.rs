@@ -346,7 +346,8 @@ impl RaftNetwork<Types> for Member {
             && Appended::of(&request).has_all_committed();
         let (leader, before) = (request.vote, request.prev_log_id);
         let last = request.entries.last().map(|entry| entry.log_id).or(before);
-        let (timeout, commit) = (option.hard_ttl(), request.leader_commit);
+        let timeout = option.hard_ttl();
+        let commit = request.leader_commit;
         let now = Instant::now();
         let pace = self.pacer.pace(&request, now);
         match pace {

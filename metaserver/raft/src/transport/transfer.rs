@@ -65,7 +65,8 @@ pub(crate) async fn send(
     vote: Vote<NodeId>,
     snapshot: &openraft::Snapshot<Types>,
 ) -> Result<Vote<NodeId>> {
-    let (mut writer, mut reader) = (BulkWriter::new(send), BulkReader::new(recv));
+    let mut writer = BulkWriter::new(send);
+    let mut reader = BulkReader::new(recv);
     let files = files_of(&snapshot.snapshot.copy_dir())?;
     let head = SnapshotHead {
         shard,
@@ -231,7 +232,8 @@ impl Arriving {
     /// # Errors
     /// `Malformed`, or a stream error.
     pub(crate) async fn begin(send: SendStream, recv: RecvStream) -> Result<Arriving> {
-        let (writer, mut reader) = (BulkWriter::new(send), BulkReader::new(recv));
+        let writer = BulkWriter::new(send);
+        let mut reader = BulkReader::new(recv);
         let head = moving(reader.read_message::<SnapshotHead>("a snapshot header")).await?;
         let head =
             head.ok_or_else(|| Error::malformed("a snapshot stream ended before its header"))?;

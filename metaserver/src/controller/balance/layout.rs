@@ -119,7 +119,8 @@ impl<'a> Layout<'a> {
     }
 
     fn empty(map: &'a ClusterMap, (id, pool): (PoolId, &'a Pool), space: &Space) -> Layout<'a> {
-        let (mut hosts, mut racks) = (BTreeMap::new(), BTreeMap::new());
+        let mut hosts = BTreeMap::new();
+        let mut racks = BTreeMap::new();
         let number = |numbers: &mut BTreeMap<&'a str, usize>, name: &'a str| {
             let next = numbers.len();
             *numbers.entry(name).or_insert(next)
@@ -232,7 +233,8 @@ impl<'a> Layout<'a> {
 
     /// Whether a disk can join a group under the host and rack rules.
     fn spreads(&self, pg: usize, at: usize) -> bool {
-        let (members, bin) = (&self.members[pg], &self.bins[at]);
+        let members = &self.members[pg];
+        let bin = &self.bins[at];
         let mut others = members.iter().map(|member| &self.bins[*member]);
         let in_rack = others.clone().filter(|other| other.rack == bin.rack);
         in_rack.count() < self.per_rack() && others.all(|other| other.host != bin.host)
@@ -303,7 +305,8 @@ impl<'a> Layout<'a> {
         let others = self.members[pg].iter().filter(|member| **member != from);
         let others = || others.clone().map(|member| &self.bins[*member]);
         let adds_host = |bin: &Bin| others().all(|other| other.host != bin.host);
-        let (old, new) = (&self.bins[from], &self.bins[to]);
+        let old = &self.bins[from];
+        let new = &self.bins[to];
         self.is_new(pg, to)
             && (adds_host(new) || !adds_host(old))
             && self.can_enter_rack(pg, from, new.rack)
@@ -400,7 +403,8 @@ impl<'a> Layout<'a> {
     /// A group of `from`, and the emptiest disk that can take it and stay `below` a load.
     fn find_move(&self, from: usize, below: Load) -> Option<(usize, usize)> {
         let donor = &self.bins[from];
-        let (mut refused, mut refused_racks) = (BTreeSet::new(), vec![false; self.racks]);
+        let mut refused = BTreeSet::new();
+        let mut refused_racks = vec![false; self.racks];
         for (_, to) in self.receivers.range(..(below, 0)) {
             let domain = (self.bins[*to].host, self.bins[*to].rack);
             if refused_racks[domain.1] || refused.contains(&domain) {
@@ -430,7 +434,8 @@ impl<'a> Layout<'a> {
                     && !self.index.contains_key(disk)
             };
             // The disks that stay keep their order, so an absent disk that returns displaces its substitute.
-            let (mut disks, mut absent) = (self.exception(pg).to_vec(), 0);
+            let mut disks = self.exception(pg).to_vec();
+            let mut absent = 0;
             disks.retain(|disk| {
                 absent += usize::from(is_absent(disk));
                 members.contains(disk) || (is_absent(disk) && absent <= ABSENT_MAX)

@@ -30,7 +30,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The groups that a pool should have: the count with which a cluster of this size is created.
 pub fn wanted_pg_count(topology: &Topology, pool: &Pool) -> u32 {
-    let (disks, rules) = (topology.disks.iter(), Rules::of(pool));
+    let disks = topology.disks.iter();
+    let rules = Rules::of(pool);
     let disks = disks
         .filter(|(id, disk)| disk.state == DiskState::In && rules.allows(**id))
         .count();

@@ -228,7 +228,8 @@ fn can_spare(topology: &Topology, disks: &[DiskId], serves: impl Fn(DiskId) -> b
         .values()
         .filter(|pool| pool.redundancy.scheme().is_none())
         .all(|pool| {
-            let (rules, needed) = (Rules::of(pool), pool.redundancy.min_members());
+            let rules = Rules::of(pool);
+            let needed = pool.redundancy.min_members();
             let before = rules.positions(topology, |id, disk| {
                 remains(id, disk) || disks.contains(&id)
             });

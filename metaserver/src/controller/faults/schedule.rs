@@ -199,10 +199,8 @@ impl Schedule {
         part: Component,
     ) -> Option<Vec<ServerId>> {
         let host = |id: &ServerId| topology.servers.get(id).map(|server| &server.host);
-        let (mut panel, mut others) = (
-            part.servers(),
-            Vec::from_iter(self.after(self.last_witness)),
-        );
+        let mut panel = part.servers();
+        let mut others = Vec::from_iter(self.after(self.last_witness));
         others.sort_by_key(|id| (self.servers[id].is_examined, findings.suspects(*id)));
         for id in others {
             if panel.len() < PANEL_LEN && panel.iter().all(|member| host(member) != host(&id)) {

@@ -77,7 +77,8 @@ impl Outlook<'_> {
         remaining: Remaining,
         unchanged_for: Duration,
     ) -> Option<DrainStatus> {
-        let (drain, server) = (plans.drains.get(&disk)?, self.map.disk(disk).ok()?.0.server);
+        let drain = plans.drains.get(&disk)?;
+        let server = self.map.disk(disk).ok()?.0.server;
         let goal = plans.goal(disk, server);
         let (phase, obstacle) = self.phase(disk, (plans, goal), remaining, unchanged_for);
         let left = |amount| scaled(amount, remaining.share, drain.load.share);

@@ -127,7 +127,8 @@ impl<'a> Outlook<'a> {
         // The members that each pool's failure domains allow. A search for more would try every disk in vain.
         let mut apart_max = BTreeMap::new();
         for group in groups {
-            let (rules, positions) = (Rules::of(group.pool), group.pool.redundancy.members());
+            let rules = Rules::of(group.pool);
+            let positions = group.pool.redundancy.members();
             let mut members = Vec::new();
             for disk in group
                 .row

@@ -119,7 +119,9 @@ fn cached_plans_and_counts_equal_fresh_ones() {
                 }
             }
             site.work();
-            let (map, summary, space) = (&site.map, &site.summary, Space::default());
+            let map = &site.map;
+            let summary = &site.summary;
+            let space = Space::default();
             for (id, _, counts) in summary.pools(map) {
                 let up = |disk: DiskId| site.livenesses[disk.0 as usize] != Down;
                 assert_eq!(

@@ -168,7 +168,8 @@ impl Site {
     }
 
     pub fn apply(&mut self, Placement { pool: id, rows, .. }: Placement) {
-        let (epoch, pool) = (self.map.epoch.next(), &self.map.topology.pools[&id]);
+        let epoch = self.map.epoch.next();
+        let pool = &self.map.topology.pools[&id];
         let table = self.map.rows.entry(id).or_default();
         table.resize(pool.pg_count as usize, Row::default());
         for (pg, members) in rows {
@@ -191,7 +192,8 @@ impl Site {
 
     /// Completes at most `most` backfills in one epoch. Returns whether there were any.
     pub fn complete(&mut self, most: usize) -> bool {
-        let (map, mut due) = (&mut self.map, Vec::new());
+        let map = &mut self.map;
+        let mut due = Vec::new();
         for (id, rows) in &map.rows {
             for (pg, row) in (0..).map(PgId).zip(rows) {
                 for member in row.members.iter().flatten() {

@@ -16,11 +16,10 @@ impl Random {
 
 /// A random step that is not a fault.
 fn progress(random: &mut Random, bounds: &Bounds) -> Step {
-    let (disk, other) = (random.below(bounds.disks), random.below(bounds.disks));
-    let (chunk, hop) = (
-        random.below(bounds.chunks),
-        random.below(bounds.replicas.into()),
-    );
+    let disk = random.below(bounds.disks);
+    let other = random.below(bounds.disks);
+    let chunk = random.below(bounds.chunks);
+    let hop = random.below(bounds.replicas.into());
     match random.below(30) {
         0 => Step::Refresh(chunk),
         1 => Step::Write(chunk),

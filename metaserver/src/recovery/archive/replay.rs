@@ -103,13 +103,15 @@ impl<'a> Replay<'a> {
             parts: Vec::new(),
             notes: Vec::new(),
         };
-        let (mut read, mut has_passed) = (Vec::new(), false);
+        let mut read = Vec::new();
+        let mut has_passed = false;
         for segment in segments {
             if segment.ends_by(replay.position()) {
                 continue;
             }
             // The end is read first, because a leader may still be appending.
-            let (end, mut len) = (segment.end(), 0);
+            let end = segment.end();
+            let mut len = 0;
             let scanned = replay.scan(&segment, until, &mut len);
             replay.parts.push((segment.path.clone(), len));
             has_passed = matches!(scanned, Ok(ControlFlow::Break(())));
@@ -222,7 +224,8 @@ impl<'a> Replay<'a> {
             .iter()
             .map(|state| (Recent::new(Arc::clone(state)), Machine::new()));
         let shards: Vec<(Recent, Machine)> = cached.collect();
-        let (mut applied, goal) = (self.start.clone(), self.position());
+        let mut applied = self.start.clone();
+        let goal = self.position();
         for (path, len) in self.parts.iter().filter(|(_, len)| *len > 0) {
             let mut reader = FrameReader::open(path, &KIND, self.keys)?;
             while reader.offset() < *len

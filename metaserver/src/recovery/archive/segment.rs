@@ -77,7 +77,8 @@ pub(super) struct Segment {
 impl Segment {
     /// A new name. The random part keeps a deposed leader and its successor apart.
     pub(super) fn new(dir: &Path, history: History, start: &Position) -> Segment {
-        let (restored_at, start) = (history.restored_at, start.total());
+        let restored_at = history.restored_at;
+        let start = start.total();
         let name = format!(
             "{}{:016x}-{start:016x}-{:08x}.log",
             store::prefix(history.cluster),
@@ -93,7 +94,8 @@ impl Segment {
 
     /// The segments next to the checkpoints in `dir` of which either file exists, ordered by history and start.
     pub(super) fn of_cluster(dir: &Path, cluster: ClusterId) -> Result<Vec<Segment>> {
-        let (dir, prefix) = (dir.join(DIRECTORY), store::prefix(cluster));
+        let dir = dir.join(DIRECTORY);
+        let prefix = store::prefix(cluster);
         let names = match store::names(&dir, &prefix) {
             Err(error) if error.code == Code::NotFound => Vec::new(),
             names => names?,

@@ -230,10 +230,8 @@ impl ClusterService {
                 other => Err(unexpected(other)),
             }
         };
-        let (group, change) = (
-            &self.state.commits.registrations,
-            (server, registration, secret),
-        );
+        let group = &self.state.commits.registrations;
+        let change = (server, registration, secret);
         // A dataserver that starts waits for this, so the pause is shorter.
         let pause = pause(&self.map()) / 4;
         group.submit(change, pause, commit).await

@@ -46,7 +46,8 @@ impl<T: Serialize, R> GroupCommit<T, R> {
         pause: Duration,
         commit: impl Fn(Vec<T>) -> F,
     ) -> Result<R> {
-        let ((outcome, mut receiver), len) = (oneshot::channel(), codec::encode(&change).len());
+        let (outcome, mut receiver) = oneshot::channel();
+        let len = codec::encode(&change).len();
         lock(&self.waiting).push_back(Waiting {
             change,
             len,

@@ -73,7 +73,8 @@ impl ClusterService {
             Ok(others) => replies.extend(others.into_iter().map(|(_, reply)| reply)),
             Err(error) => replies.push(Err(error)),
         }
-        let (map, mut by_server) = (self.map(), HashMap::<ServerId, DueDisks>::new());
+        let map = self.map();
+        let mut by_server = HashMap::<ServerId, DueDisks>::new();
         let with_server = |disk| Some((map.topology.disks.get(&disk)?.server, disk));
         for reply in replies {
             let disks = reply.unwrap_or_else(|error| {

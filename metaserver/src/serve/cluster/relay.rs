@@ -126,7 +126,8 @@ impl ClusterService {
         chunks: Chunks,
     ) -> Result<MetaReply> {
         self.check_disk(peer, disk, chunks.len())?;
-        let (mut confirmed, mut unwanted) = (Chunks::new(), self.abandoned_among(&chunks).await?);
+        let mut confirmed = Chunks::new();
+        let mut unwanted = self.abandoned_among(&chunks).await?;
         let request = |chunks| Request::Unconfirmed(disk, chunks);
         for findings in self.examine_in_shards::<Findings>(&chunks, request).await? {
             let (now, later) = self.split_by_role(disk, findings.pending);
@@ -174,7 +175,8 @@ impl ClusterService {
 
     /// Those of `chunks` whose pool or shard no longer exists.
     async fn abandoned_among(&self, chunks: &[(PoolId, ChunkId)]) -> Result<Chunks> {
-        let (map, count) = (self.map(), shard_table::count(&*self.kv)?);
+        let map = self.map();
+        let count = shard_table::count(&*self.kv)?;
         if chunks
             .iter()
             .all(|(pool, chunk)| chunk.shard().0 < count && map.pool(*pool).is_ok())

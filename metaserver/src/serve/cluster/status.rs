@@ -95,7 +95,8 @@ impl ClusterService {
         let health = self.health();
         let unreadable = health.unreadable_disks(&map);
         let servers = health.servers_with(&map, &groups, now);
-        let (leads_for, none_goes_out) = (health.listens_for(now), health.many_are_down(&map));
+        let leads_for = health.listens_for(now);
+        let none_goes_out = health.many_are_down(&map);
         // Heartbeats need this lock.
         drop(health);
         // The counts must agree with the disks, one of which may have failed since.

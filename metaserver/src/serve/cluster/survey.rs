@@ -100,7 +100,9 @@ impl Survey {
         if std::mem::replace(&mut probe.running, true) {
             return false;
         }
-        let (survey, dial, address) = (Arc::clone(self), dial.clone(), server.address.clone());
+        let survey = Arc::clone(self);
+        let dial = dial.clone();
+        let address = server.address.clone();
         task::spawn(async move {
             let _permit = survey.permits.acquire().await;
             let began_at = Instant::now();

@@ -173,8 +173,9 @@ impl ShardService {
         let inodes = Vec::from_iter(loads.keys().filter_map(|origin| origin.inode));
         let attrs = blocking(|| read::attrs(&*self.kv.view(), &inodes))?;
         let attrs: HashMap<_, _> = attrs.iter().map(|attr| (attr.inode, attr)).collect();
-        let (mut users, mut machines, mut dirs) =
-            (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut users = BTreeMap::new();
+        let mut machines = BTreeMap::new();
+        let mut dirs = BTreeMap::new();
         for (origin, load) in loads {
             let attr = origin.inode.and_then(|inode| attrs.get(&inode));
             let uid = attr

@@ -209,7 +209,8 @@ impl ShardService {
         {
             return;
         }
-        let ((call, inode), reason) = (trace::meta_label(&request.body), error.to_string());
+        let (call, inode) = trace::meta_label(&request.body);
+        let reason = error.to_string();
         let mut event = event(
             peer,
             "refused",
@@ -236,7 +237,8 @@ impl ShardService {
                 ("address", &refusal.address),
                 ("reason", &refusal.reason),
             ];
-            let (real_user, path) = (refusal.real_user, refusal.path.as_deref().map(cut));
+            let real_user = refusal.real_user;
+            let path = refusal.path.as_deref().map(cut);
             self.record_refusal(Event {
                 real_user,
                 path,

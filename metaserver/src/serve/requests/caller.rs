@@ -167,7 +167,8 @@ impl Peer {
 impl ShardService {
     /// Refuses a revoked certificate. Its connection is closed too, but up to a moment later.
     pub(in crate::serve) fn check_not_revoked(&self, peer: &Peer) -> Result<()> {
-        let (role, id) = (peer.name.role, peer.name.id());
+        let role = peer.name.role;
+        let id = peer.name.id();
         let mut revocations = Revocations::default();
         if let Some(until) = accounts::revoked_until(&*self.kv, role, id)? {
             revocations.insert(role, id, until);

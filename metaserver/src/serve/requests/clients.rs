@@ -62,7 +62,8 @@ impl ShardService {
     ) -> Result<ClientsReply> {
         let _admitted = self.handlers.queues.read(self.share(peer, None)).await?;
         self.consensus.read_barrier().await?;
-        let (own, is_admin) = (peer.user()?, self.caller(peer, None, &[])?.superuser);
+        let own = peer.user()?;
+        let is_admin = self.caller(peer, None, &[])?.superuser;
         // The leader's own sessions have no user.
         let is_visible = |user: &str| user == own || (is_admin && !user.is_empty());
         match op {
@@ -107,7 +108,8 @@ impl ShardService {
                 ))
             }
             ClientsOp::Holder(inode, lock) => {
-                let (caller, session) = (self.caller(peer, act_as, &[])?, SessionId::NONE);
+                let caller = self.caller(peer, act_as, &[])?;
+                let session = SessionId::NONE;
                 let wanted = LockRequest {
                     session,
                     inode,
@@ -125,7 +127,9 @@ impl ShardService {
         is_visible: &dyn Fn(&str) -> bool,
     ) -> Result<Vec<SessionInfo>> {
         let view = self.kv.view();
-        let (mut page, mut file_count, mut files) = (Vec::new(), 0, HashMap::new());
+        let mut page = Vec::new();
+        let mut file_count = 0;
+        let mut files = HashMap::new();
         for (session, record) in session::all(&*view)? {
             if session <= after || !is_visible(&record.user) {
                 continue;
@@ -161,7 +165,8 @@ impl ShardService {
         let Some(record) = callers::find(&*self.kv, session)? else {
             return Ok(());
         };
-        let (machine, connection) = (self.machine_of(session)?, self.connection_of(session));
+        let machine = self.machine_of(session)?;
+        let connection = self.connection_of(session);
         tracing::info!(%session, "evicting a client on {machine}");
         let locks = blocking(|| locks_of(&*self.kv.view(), session, &mut HashMap::new()))?;
         lock(&self.handlers.evicted_locks).handle_evicted(record.certificate, session, &locks);

@@ -30,7 +30,9 @@ pub async fn accept_loop(
     });
     while let Some(connection) = endpoint.accept().await {
         let relay = Arc::clone(&relay);
-        let (serving, raft, streams) = (Arc::clone(&serving), Arc::clone(&raft), stop.clone());
+        let serving = Arc::clone(&serving);
+        let raft = Arc::clone(&raft);
+        let streams = stop.clone();
         stop.spawn_cancellable(
             "connection",
             serve(serving, raft, relay, connection, streams),
@@ -89,7 +91,8 @@ impl Router {
         send: SendStream,
         receive: RecvStream,
     ) -> Result<()> {
-        let (name, find) = (&self.peer.name, |shard| self.raft(shard));
+        let name = &self.peer.name;
+        let find = |shard| self.raft(shard);
         match kind {
             StreamType::MetaRequests => {
                 let handler = |bytes: Bytes| {

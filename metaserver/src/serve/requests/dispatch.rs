@@ -255,7 +255,8 @@ impl ShardService {
                 let note = Action::NoteRead { caller, read };
                 match self.propose(Version::default(), note).await? {
                     Reply::Read(changed) => {
-                        let (by, now) = (peer.watch(), Instant::now());
+                        let by = peer.watch();
+                        let now = Instant::now();
                         self.invalidations.table().handle_read(by, &changed, now);
                         Ok(MetaReply::Noted)
                     }

@@ -122,7 +122,8 @@ impl ShardService {
                     LockMode::Shared => "locked (shared)",
                     LockMode::Exclusive => "locked",
                 };
-                let (pid, machine) = (held.lock.pid, self.machine_of(held.session)?);
+                let pid = held.lock.pid;
+                let machine = self.machine_of(held.session)?;
                 return Ok(Some(format!("{how} by process {pid} on {machine}{queue}")));
             }
         }

@@ -89,7 +89,8 @@ impl ShardService {
         let mut all: Vec<HeldBy> = read((wanted.inode, LockKind::Whole))?;
         all.extend(read((wanted.inode, LockKind::Ranges))?);
         let called = {
-            let (mut waiting, now) = (self.waiting(), Instant::now());
+            let mut waiting = self.waiting();
+            let now = Instant::now();
             if waiting.is_behind_own_session(&wanted, &all)
                 || waiting.is_deadlock(&wanted, now, read)?
             {

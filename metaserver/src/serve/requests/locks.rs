@@ -35,7 +35,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 pub(super) fn changes(session: SessionId, op: &Op) -> Vec<(LockQueueId, Option<LockRequest>)> {
     match op {
         Op::Lock { inode, lock, .. } => {
-            let (inode, lock) = (*inode, *lock);
+            let inode = *inode;
+            let lock = *lock;
             let wanted = LockRequest {
                 session,
                 inode,
@@ -210,7 +211,8 @@ impl ShardService {
             tokio::pin!(call);
             // Register before the check, so that no wake-up is lost.
             call.as_mut().enable();
-            let (all, now) = (held(&*self.kv, inode, lock.kind)?, Instant::now());
+            let all = held(&*self.kv, inode, lock.kind)?;
+            let now = Instant::now();
             if self.waiting().may_have(&wanted, &all, now) {
                 return Ok(MetaReply::LockTurn(true));
             }

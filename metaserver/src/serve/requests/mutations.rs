@@ -28,7 +28,8 @@ impl ShardService {
         watched: &mut Option<Watched>,
     ) -> Result<Reply> {
         let overwritten = self.admit_overwrites(&mutation.op).await?;
-        let (request, watch) = ((mutation.session, mutation.number), peer.watch());
+        let request = (mutation.session, mutation.number);
+        let watch = peer.watch();
         let op = watch.map(|_| mutation.op.clone());
         self.invalidations.table().begin(watch, request);
         let mut reply = if matches!(mutation.op, Op::Lock { .. } | Op::Unlock { .. }) {
@@ -60,7 +61,8 @@ impl ShardService {
         if let Some(rest) = untracked.filter(|_| reply.is_ok()) {
             tokio::time::sleep(rest).await;
         }
-        let (mut shown, mut after) = (Vec::new(), Vec::new());
+        let mut shown = Vec::new();
+        let mut after = Vec::new();
         if let (Some(op), Ok(Reply::Op(reply))) = (&op, &reply) {
             shown = shown_by_op(op, reply);
             // This view may include later changes by other clients. `finish` lists those in the reply.

@@ -182,13 +182,15 @@ impl ShardService {
             asked.extend(row.chain().map(|disk| (confirmed.len(), disk, durable)));
             confirmed.push(durable.receipt(Vec::new()));
         }
-        let (mut in_flight, mut failed) = (JoinSet::new(), None);
+        let mut in_flight = JoinSet::new();
+        let mut failed = None;
         let mut rest = asked.into_iter();
         loop {
             while in_flight.len() < CONFIRMS_AT_ONCE
                 && let Some((at, disk, durable)) = rest.next()
             {
-                let (service, map) = (Arc::clone(self), Arc::clone(map));
+                let service = Arc::clone(self);
+                let map = Arc::clone(map);
                 in_flight.spawn(async move {
                     let signature = service.ask_member(&map, disk, durable).await;
                     (at, disk, signature)

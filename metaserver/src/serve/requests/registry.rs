@@ -45,7 +45,8 @@ impl CachedRegistry {
                 ..Registry::default()
             },
         };
-        let (rest, mut len) = (self.all.accounts.users.get(from..).unwrap_or(&[]), 0);
+        let rest = self.all.accounts.users.get(from..).unwrap_or(&[]);
+        let mut len = 0;
         let fitting = rest.iter().take_while(|user| {
             len += user_len(user);
             len <= PAGE_LEN

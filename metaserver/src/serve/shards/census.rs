@@ -49,7 +49,8 @@ pub(in crate::serve) async fn measure_usage(service: Arc<ShardService>) {
     let cache = &service.shards.census;
     cache.last.send_replace(None);
     loop {
-        let (began, mut worked) = (Instant::now(), Duration::ZERO);
+        let began = Instant::now();
+        let mut worked = Duration::ZERO;
         let usage = worker.step(pass(&service, &mut worked)).await;
         let rest = worked * REST_FACTOR;
         if let Some(usage) = usage {

@@ -238,11 +238,10 @@ impl ClusterService {
         self.broadcast(Call::Export(release), SHORT_CALL).await?;
         // The hold counts only if no other leader has sent messages meanwhile.
         self.consensus.read_barrier().await?;
-        let (view, own) = (
-            self.shards.exports.get(number)?,
-            self.identity.name().server_id()?,
-        );
-        let (settings, now) = (self.checkpoint_settings.clone(), self.clock.now());
+        let view = self.shards.exports.get(number)?;
+        let own = self.identity.name().server_id()?;
+        let settings = self.checkpoint_settings.clone();
+        let now = self.clock.now();
         let mut header = blocking(|| export::header(&*view, own, &self.authority, settings, now))?;
         if header.shards as usize != count || (count > 1 && !has_held) {
             return Err(interrupted());
@@ -278,7 +277,8 @@ impl ClusterService {
         if at.shard == ShardId::FIRST {
             return self.own_frame(&at);
         }
-        let (shard, call) = (at.shard, Call::Export(ExportCall::Frame(at)));
+        let shard = at.shard;
+        let call = Call::Export(ExportCall::Frame(at));
         self.ask_shard(shard, call, LONG_CALL).await.map_err(failed)
     }
 
@@ -310,7 +310,8 @@ impl ClusterService {
         if at.shard == ShardId::FIRST {
             return self.own_part(at);
         }
-        let (shard, call) = (at.shard, Call::Export(ExportCall::Part(at)));
+        let shard = at.shard;
+        let call = Call::Export(ExportCall::Part(at));
         self.ask_shard(shard, call, PART_CALL).await.map_err(failed)
     }
 

@@ -103,10 +103,8 @@ impl Host for ShardService {
     }
 
     fn recall(&self, roots: Vec<quarry_common::ids::InodeId>) -> BoxFuture<'_, ()> {
-        let (recalls, until) = (
-            &self.invalidations.recalls,
-            Instant::now() + RECALL_READ_WAIT,
-        );
+        let recalls = &self.invalidations.recalls;
+        let until = Instant::now() + RECALL_READ_WAIT;
         Box::pin(async move {
             recalls.recall_all(&roots, until).await;
         })

@@ -68,7 +68,8 @@ impl ShardService {
         if copies::has_copy(&*self.kv)? {
             return Ok(());
         }
-        let (shard, cancellations) = (self.shard(), self.local_cancellations()?);
+        let shard = self.shard();
+        let cancellations = self.local_cancellations()?;
         if cancellations.has_leftover(shard, self.own_id()?) {
             return Err(Error::new(
                 Code::NotFound,
@@ -88,7 +89,8 @@ impl ShardService {
     /// `successor` is the preferred leader, and the time since which it has responded.
     async fn follow_table(&self, successor: &mut Option<(ServerId, Instant)>) -> Result<()> {
         self.consensus.settle_members().await?;
-        let (table, own) = (self.local_shard_table()?, self.own_id()?);
+        let table = self.local_shard_table()?;
+        let own = self.own_id()?;
         let step = |table: &ShardTable| {
             next_step(table.get(self.shard())?, &self.consensus.members(), own)
         };
@@ -126,7 +128,8 @@ impl ShardService {
         table: &ShardTable,
         successor: &mut Option<(ServerId, Instant)>,
     ) -> Result<()> {
-        let (own, before) = (self.own_id()?, successor.take());
+        let own = self.own_id()?;
+        let before = successor.take();
         let Some(first) = self.first().consensus.metrics().leader else {
             return Ok(());
         };

@@ -30,7 +30,8 @@ pub(in crate::serve) fn preferred_leaders<'a>(
     first: ServerId,
     others: impl IntoIterator<Item = &'a [ServerId]>,
 ) -> Vec<Option<ServerId>> {
-    let (mut led, mut leaders) = (BTreeMap::from([(first, 1)]), vec![Some(first)]);
+    let mut led = BTreeMap::from([(first, 1)]);
+    let mut leaders = vec![Some(first)];
     for members in others {
         let load = |server: &ServerId| (led.get(server).copied().unwrap_or(0), *server);
         let leader = members.iter().copied().min_by_key(load);

@@ -48,17 +48,17 @@ impl ShardService {
     /// This shard's schedules in directories that `caller` may enter. Only an admin gets a path that crosses a border.
     pub(in crate::serve) fn visible_schedules(&self, caller: &Caller) -> Result<DashboardReply> {
         let view = self.kv.view();
-        let (mut listed, mut len, mut more) = (Vec::new(), 0, false);
+        let mut listed = Vec::new();
+        let mut len = 0;
+        let mut more = false;
         for (dir, number, record) in schedules(&*view, None)? {
             let mut path = match self.path_of(dir) {
                 Err(error) if error.code == Code::NotFound => continue,
                 path => path?,
             };
             // The final dot makes the walk check the directory itself too.
-            let (inside, end) = (
-                [&path[..], b"/."].concat(),
-                PathEnd::Existing { follow: false },
-            );
+            let inside = [&path[..], b"/."].concat();
+            let end = PathEnd::Existing { follow: false };
             let is_visible = match read::resolve(&*view, caller, &inside, end) {
                 // Shadows have no permissions, so the client asks each shard for its part of the path.
                 Err(error) if error.code == Code::CrossDevice && !caller.superuser => {

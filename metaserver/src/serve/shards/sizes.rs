@@ -72,7 +72,9 @@ impl ShardService {
 /// fraction of the pool they are.
 fn sample(state: &dyn KvRead, pool: PoolId, pg_count: u32, len: usize) -> Result<Vec<u64>> {
     let (from, to) = keys::chunks_of_pg(pool, PgId(0), 1);
-    let (mut sizes, mut seen, mut stopped_at) = (vec![0; pg_count as usize], 0, None);
+    let mut sizes = vec![0; pg_count as usize];
+    let mut seen = 0;
+    let mut stopped_at = None;
     try_scan(state, Family::Chunks, &from, to.as_deref(), |key, value| {
         let (_, chunk) = keys::parse_chunk(key)?;
         if seen == len {

@@ -133,13 +133,15 @@ impl ShardService {
     async fn search(&self, to: ShardId, route: &Route) {
         let _alone = route.search.lock().await;
         loop {
-            let (metaservers, ping) = (self.known_metaservers(), Call::Ping);
+            let metaservers = self.known_metaservers();
+            let ping = Call::Ping;
             let mut pings = Vec::new();
             for server in &metaservers {
                 let sent = self.call_server(to, server.id, &server.address, &ping, PING_TIMEOUT);
                 pings.push(timeout(PING_TIMEOUT, sent));
             }
-            let (mut pings, mut obstacle) = (Unordered::new(pings), None);
+            let mut pings = Unordered::new(pings);
+            let mut obstacle = None;
             while let Some((index, answer)) = pings.completed().await {
                 match answer {
                     Ok(Ok(Ok(_))) => {

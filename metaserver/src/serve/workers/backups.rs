@@ -133,7 +133,8 @@ impl Backups {
         ) else {
             return Ok(());
         };
-        let ((dir, number), now) = (key, Instant::now());
+        let (dir, number) = key;
+        let now = Instant::now();
         let (at, snapshot) = match pending(service, key, schedule)? {
             Some((at, name)) => (at, Some(name)),
             None if schedule.ran_for == number.time() && !schedule.paused => (number, None),

@@ -131,7 +131,8 @@ impl Claims {
     /// Like [`Claims::wait`], but asks one disk after another. Jobs that compete for the same disks would otherwise each
     /// win one of them, and then start together.
     pub async fn wait_in_order(&self, service: &ShardService, orders: Orders) -> Result<()> {
-        let (began, (_sender, orders)) = (Instant::now(), watch::channel(orders));
+        let began = Instant::now();
+        let (_sender, orders) = watch::channel(orders);
         for (disk, len) in &self.lens {
             let outcome = Box::pin(claim(service, *disk, *len, &orders, began)).await;
             if self.members.contains(disk) {

@@ -83,7 +83,8 @@ impl ShardService {
         };
         let mut handshakes = JoinSet::new();
         for (name, address) in peers {
-            let (dial, clock) = (self.dial.clone(), Arc::clone(&self.clock));
+            let dial = self.dial.clone();
+            let clock = Arc::clone(&self.clock);
             handshakes.spawn(tokio::time::timeout(wait, async move {
                 let ahead = dial.anew(&name, &address).await.ok()?.peer_clock_ahead_ms();
                 Some((name.role, ahead.map(|ahead| clock.peer_origin(ahead))))
@@ -116,10 +117,8 @@ impl ShardService {
         if members.is_empty() {
             return Ok(None);
         }
-        let (cluster, own) = (
-            self.identity.name().cluster,
-            self.identity.name().server_id()?,
-        );
+        let cluster = self.identity.name().cluster;
+        let own = self.identity.name().server_id()?;
         let others = members.into_iter().filter(|member| member.id != own);
         let metaservers =
             others.map(|member| (PeerName::metaserver(cluster, member.id), member.address));

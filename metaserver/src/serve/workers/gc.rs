@@ -108,7 +108,8 @@ impl Drop for FreeOnDrop<'_> {
 /// Marks unreferenced chunks for deletion, forever. An error aborts the pass, and the next pass starts over.
 pub async fn collect_garbage(service: Arc<ShardService>) {
     let _free = FreeOnDrop(&service.pending_deletes);
-    let (mut swept_at, mut rest_until) = (Epoch::ZERO, Instant::now());
+    let mut swept_at = Epoch::ZERO;
+    let mut rest_until = Instant::now();
     let pace = quarry_common::worker::Pace::Every(EVERY);
     let worker = service.workers.register("garbage collection", pace);
     loop {
@@ -134,7 +135,8 @@ async fn pass(service: &ShardService, swept_at: &mut Epoch) -> Result<usize> {
         return Ok(0);
     }
     service.discard_incomplete_queue().await?;
-    let (mut from, mut retained) = (None, 0);
+    let mut from = None;
+    let mut retained = 0;
     while service.doomed_chunks()? < pending_max(Machine::current()) {
         let page = blocking(|| candidates(service, from))?;
         retained += service.doom(page.chunks).await?.len();
@@ -144,7 +146,8 @@ async fn pass(service: &ShardService, swept_at: &mut Epoch) -> Result<usize> {
         }
     }
     // A chunk is normally forgotten when the last member reports it. If that member has left the group, no report comes.
-    let (epoch, mut from) = (service.map().epoch, None);
+    let epoch = service.map().epoch;
+    let mut from = None;
     if service.doomed_chunks()? == 0 {
         *swept_at = epoch;
     }
@@ -168,7 +171,8 @@ async fn pass(service: &ShardService, swept_at: &mut Epoch) -> Result<usize> {
 fn candidates(service: &ShardService, from: Option<(PoolId, ChunkId)>) -> Result<ChunkPage> {
     let view = service.kv.view();
     let mut page = gc::unreferenced(&*view, from)?;
-    let (map, open) = (service.map(), OpenRanges::of(&*view));
+    let map = service.map();
+    let open = OpenRanges::of(&*view);
     let mut kept = Vec::new();
     for (pool, chunk) in page.chunks {
         if gc::chunk_status(&map.topology, &open, pool, chunk)? == ChunkStatus::Nobodys {
@@ -286,7 +290,8 @@ impl ShardService {
             return Ok(T::default());
         };
         let mut loaded = self.pending_deletes.queue.lock().await;
-        let (view, map) = (self.kv.view(), self.map());
+        let view = self.kv.view();
+        let map = self.map();
         loaded.take_if(|(loaded_in, queue)| *loaded_in != term || !queue.matches(&map));
         blocking(|| {
             let queue = match loaded.take() {
@@ -313,14 +318,16 @@ impl ShardService {
         chunks: Vec<(PoolId, ChunkId)>,
     ) -> Result<Findings> {
         self.consensus.read_barrier().await?;
-        let (mut findings, mut unmarked, mut marked) =
-            (Findings::default(), Vec::new(), Vec::new());
+        let mut findings = Findings::default();
+        let mut unmarked = Vec::new();
+        let mut marked = Vec::new();
         if self.is_held()? {
             return Ok(findings);
         }
         blocking(|| -> Result<()> {
             let view = self.kv.view();
-            let (map, open) = (self.map(), OpenRanges::of(&*view));
+            let map = self.map();
+            let open = OpenRanges::of(&*view);
             for chunk in chunks {
                 match gc::chunk_status(&map.topology, &open, chunk.0, chunk.1)? {
                     ChunkStatus::Referenced => findings.kept.push(chunk),

@@ -144,7 +144,8 @@ async fn end_expired(service: &Arc<ShardService>) -> Result<bool> {
 /// The orphans that no session has open, and that lost their last name at least a lease ago. By then every live session
 /// has reported its open files. Half a lease suffices if disks are nearly full and all sessions have renewed recently.
 fn purgeable(service: &ShardService, first: &mut Vec<u8>) -> Result<Vec<InodeId>> {
-    let (now, lease) = (Instant::now(), service.settings.session_lease);
+    let now = Instant::now();
+    let lease = service.settings.session_lease;
     let is_critical = service.pressure() == Some(Pressure::Critical);
     let age = if is_critical && service.leases().are_current(now) { lease / 2 } else { lease };
     if !service.leases().has_led_for(age, now) {

@@ -58,7 +58,8 @@ impl ShardService {
             .protected_age()
             .await
             .max(self.lag_of_members(now).await?);
-        let (mut free, mut retained) = (Vec::new(), Vec::new());
+        let mut free = Vec::new();
+        let mut retained = Vec::new();
         for (chunk, time) in chunks.into_iter().zip(times) {
             if time.is_some_and(|time| Some(now.since(time)) <= age_max) {
                 retained.push(chunk)
@@ -104,7 +105,8 @@ impl ShardService {
     /// In shard 0: the time from which rewritten chunks are retained for checkpoints.
     pub(in crate::serve) fn retention_horizon(&self) -> Result<Option<Nanos>> {
         let view = self.kv.view();
-        let (record, checkpoints) = (protection::load(&*view)?, recovery::checkpoints(&*view)?);
+        let record = protection::load(&*view)?;
+        let checkpoints = recovery::checkpoints(&*view)?;
         Ok(record.horizon(&checkpoints, self.clock.now()))
     }
 

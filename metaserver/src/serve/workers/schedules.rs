@@ -45,7 +45,8 @@ const FAILED_LEN_MAX: usize = 64 << 10;
 
 /// Runs the schedules, and expires cursors, forever. An error aborts the pass, and the next pass starts over.
 pub async fn run_schedules(service: Arc<ShardService>) {
-    let (mut backups, mut expiry) = (Backups::default(), None);
+    let mut backups = Backups::default();
+    let mut expiry = None;
     let worker = service.workers.register("schedules", Pace::Every(EVERY));
     loop {
         tokio::select! {

@@ -32,7 +32,8 @@ impl InvalidationTable {
         request: Request,
         item: &Touched,
     ) -> impl Iterator<Item = InvalidationStreamId> + use<'_> {
-        let (own, key) = (self.stream_of(request), key_of(item));
+        let own = self.stream_of(request);
+        let key = key_of(item);
         let all = (key, InvalidationStreamId(0))..=(key, InvalidationStreamId(u64::MAX));
         let ids = self.interests.range(all).map(|(_, id)| *id);
         ids.filter(move |id| Some(*id) != own && self.watches.contains_key(id))

@@ -42,7 +42,8 @@ pub(super) async fn call(host: &dyn Host, to: ShardId, request: Request) -> Resu
 
 impl Link<'_> {
     async fn send(self, stage: Stage, to: ShardId) -> Result<(Status, Bytes)> {
-        let (host, id) = (self.host, self.header.id);
+        let host = self.host;
+        let id = self.header.id;
         let is_coordinator = self.sender == Sender::Coordinator;
         match stage.step().filter(|_| is_coordinator) {
             Some(Step::Propose(_)) => host.reach(FaultPoint::PreCommit(to)).await,
@@ -94,10 +95,12 @@ impl<'a> Exchange<'a> {
     }
 
     async fn run(&mut self, mut round: Round) -> Result<Round> {
-        let (link, stage) = (self.link, round.stage());
+        let link = self.link;
+        let stage = round.stage();
         let recipients = stage.recipients(link.header);
         let sends = Vec::from_iter(recipients.iter().map(|to| link.send(stage, *to)));
-        let (mut replies, mut failure) = (Unordered::new(sends), None);
+        let mut replies = Unordered::new(sends);
+        let mut failure = None;
         while let Some((index, reply)) = replies.completed().await {
             let from = recipients[index];
             match reply {
@@ -118,7 +121,8 @@ impl<'a> Exchange<'a> {
     /// # Errors
     /// That of a participant that still has not.
     pub async fn announce(&mut self, outcome: Outcome) -> Result<()> {
-        let (link, stage) = (self.link, Stage::Announce(outcome));
+        let link = self.link;
+        let stage = Stage::Announce(outcome);
         let mut recipients = link.header.participants.clone();
         recipients.retain(|shard| !self.informed.contains(shard));
         let sends = Vec::from_iter(recipients.iter().map(|to| link.send(stage, *to)));

@@ -27,7 +27,8 @@ pub enum Request {
 pub async fn handle(host: &dyn Host, request: Request) -> Result<Response> {
     match request {
         Request::Prepare(prepare) => {
-            let (header, shard) = (&prepare.header, host.shard());
+            let header = &prepare.header;
+            let shard = host.shard();
             if !header.participants.contains(&shard) {
                 let text = format!("shard {shard} takes no part in transaction {}", header.id);
                 return Err(Error::malformed(text));

@@ -77,8 +77,10 @@ impl Driver {
         first_seen: &mut FirstSeen,
     ) -> Result<Vec<(Header, State)>> {
         let records = commit_records::unforgotten(&*host.view())?;
-        let (now, earlier) = (host.now(), std::mem::take(first_seen));
-        let (numbers, mut due) = (self.numbers(), Vec::new());
+        let now = host.now();
+        let earlier = std::mem::take(first_seen);
+        let numbers = self.numbers();
+        let mut due = Vec::new();
         for (id, record) in records {
             let is_due = if !record.is_in_doubt() && !record.is_unconfirmed() {
                 false

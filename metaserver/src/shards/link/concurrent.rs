@@ -48,7 +48,8 @@ pub async fn join_all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
 
 /// The output of `future`, or `None` if it has not completed within `limit`.
 pub async fn timeout<F: Future>(host: &dyn Host, limit: Duration, future: F) -> Option<F::Output> {
-    let (mut future, mut expiry) = (pin!(future), host.sleep(limit));
+    let mut future = pin!(future);
+    let mut expiry = host.sleep(limit);
     poll_fn(|context| match future.as_mut().poll(context) {
         Poll::Ready(output) => Poll::Ready(Some(output)),
         Poll::Pending => expiry.as_mut().poll(context).map(|()| None),

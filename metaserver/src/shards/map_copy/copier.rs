@@ -95,7 +95,8 @@ impl Copier {
 
 /// Fetches and applies one update.
 async fn fetch(host: &dyn Host) -> Result<()> {
-    let (shard, from) = (host.shard(), copies::stamp(&*host.view())?);
+    let shard = host.shard();
+    let from = copies::stamp(&*host.view())?;
     let mut index = 0;
     loop {
         let request = Request::Fetch { shard, from, index };

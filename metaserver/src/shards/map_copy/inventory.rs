@@ -89,12 +89,15 @@ fn merge(pages: Vec<InventoryPage>) -> InventoryPage {
 
 /// One page of the chunks that one state refers to.
 fn scan_page(state: &dyn KvRead, query: InventoryQuery) -> Result<InventoryPage> {
-    let (mut chunks, mut seen, mut next) = (Vec::new(), 0, None);
+    let mut chunks = Vec::new();
+    let mut seen = 0;
+    let mut next = None;
     if query.first > query.last {
         return Ok((chunks, next));
     }
     let prefix = |order: u64| [&query.pool.0.to_be_bytes()[..], &order.to_be_bytes()].concat();
-    let (start, end) = (prefix(query.first), after_prefix(&prefix(query.last)));
+    let start = prefix(query.first);
+    let end = after_prefix(&prefix(query.last));
     try_scan(
         state,
         Family::Chunks,

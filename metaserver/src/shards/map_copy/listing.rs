@@ -81,7 +81,8 @@ pub async fn list_group(
         return Err(Error::malformed(text));
     }
     let view = host.read().await?;
-    let (cursor, count) = (ShardCursor::of(from), shard_table::count(&*view)?);
+    let cursor = ShardCursor::of(from);
+    let count = shard_table::count(&*view)?;
     let (chunks, next) = if cursor.shard == ShardId::FIRST {
         blocking(|| chunks_to_repair(&*view, pool, (pg, pg_count), cursor.from))?
     } else if cursor.shard.0 < count {
@@ -118,7 +119,8 @@ pub async fn list_own_chunks(
     }
     let view = host.read().await?;
     if map_state::epoch(&*view)? < query.epoch {
-        let (shard, epoch) = (host.shard(), query.epoch);
+        let shard = host.shard();
+        let epoch = query.epoch;
         let text = format!("shard {shard} has not applied map epoch {epoch} yet");
         return Err(Error::new(Code::OldMap, text));
     }

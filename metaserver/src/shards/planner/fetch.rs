@@ -79,7 +79,9 @@ impl Page {
     pub(super) fn read(state: &dyn KvRead, family: Family, from: &[u8], to: &[u8]) -> Result<Page> {
         // Operations scan removed names only for the first one.
         let count_max = if family == Family::Removed { 4 } else { 512 };
-        let (mut records, mut end, mut len) = (Vec::new(), Bytes::copy_from_slice(to), 0);
+        let mut records = Vec::new();
+        let mut end = Bytes::copy_from_slice(to);
+        let mut len = 0;
         state.scan(family, from, Some(to), &mut |key, value| {
             let key = Bytes::copy_from_slice(key);
             if records.len() == count_max || len > REPLY_LEN_MAX {

@@ -427,7 +427,9 @@ impl Leader<'_> {
     }
 
     async fn after_vetoes(self, vetoes: Vec<(ShardId, Veto)>, retries: &mut Retries) -> Attempt {
-        let (mut recalls, mut cause, mut refusal) = (Vec::new(), None, None);
+        let mut recalls = Vec::new();
+        let mut cause = None;
+        let mut refusal = None;
         let mut shortage = None;
         for (shard, veto) in vetoes {
             match veto {

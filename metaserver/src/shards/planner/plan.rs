@@ -72,7 +72,8 @@ pub(super) async fn plan(host: &dyn Host, pool: &Pool, job: Job<'_>) -> Result<P
         }
         Job::Schedule(..) | Job::Dismantle(_) => (String::new(), Wants::new()),
     };
-    let (mut copies, mut ids) = (Copies::default(), Blocks::default());
+    let mut copies = Copies::default();
+    let mut ids = Blocks::default();
     for _ in 0..RUNS_MAX {
         copies.fetch(host, wants).await?;
         let mut run = dry_run(shard, &*local, &copies, &ids, job)?;
@@ -117,7 +118,8 @@ fn measure_trees(
         else {
             continue;
         };
-        let (key, mut bytes) = (keys::inode(target.inode), 0u128);
+        let key = keys::inode(target.inode);
+        let mut bytes = 0u128;
         for shard in target.shadows.iter() {
             let known = if shard == own {
                 Some(local.get(Family::Usage, &key)?)
@@ -163,7 +165,8 @@ fn dry_run(
             ..Recorder::default()
         };
         let (result, recorder) = txn.plan(recorder, |txn| job.run(txn));
-        let (reads, mut lacks_ids) = (view.take_reads(), Vec::new());
+        let reads = view.take_reads();
+        let mut lacks_ids = Vec::new();
         // A run that has failed creates nothing.
         for shard in reads.allocating.iter().filter(|_| result.is_ok()) {
             let next = txn.number(SystemKey::NextInode(shard.slot()))?;

@@ -38,7 +38,8 @@ pub(crate) fn forecast(state: &dyn KvRead, part: &Part) -> Result<Vec<Demand>> {
 
 /// Adds the shares that a transaction needs to it. Fails like [`divide`].
 pub(super) async fn provide(host: &dyn Host, parts: &mut Parts) -> Result<()> {
-    let (mut shards, mut calls) = (Vec::new(), Vec::new());
+    let mut shards = Vec::new();
+    let mut calls = Vec::new();
     for (shard, part) in parts.iter() {
         if !part.steps.is_empty() {
             shards.push(*shard);
@@ -134,7 +135,8 @@ fn split(limit: u64, claims: &[Claim]) -> Result<Vec<u64>, Claim> {
     if free < 0 && added > 0 {
         return Err(Claim { used, added });
     }
-    let (free, count) = (free.max(0), claims.len() as i128);
+    let free = free.max(0);
+    let count = claims.len() as i128;
     let growing = claims.iter().filter(|claim| claim.added > 0).count() as i128;
     let for_each = free / 2 / count;
     let amount = |claim: &Claim| {
@@ -174,7 +176,8 @@ async fn fetch<R: Record>(
     family: Family,
     dir: InodeId,
 ) -> Result<BTreeMap<ShardId, R>> {
-    let (key, mut wants) = (keys::inode(dir), Wants::new());
+    let key = keys::inode(dir);
+    let mut wants = Wants::new();
     for shard in shards.iter() {
         wants.insert(shard, [Want::Key(family, key.clone().into())].into());
     }

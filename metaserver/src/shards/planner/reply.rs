@@ -22,7 +22,8 @@ pub(super) async fn complete(host: &dyn Host, reply: &mut OpReply) -> Result<()>
     if wants.is_empty() {
         return Ok(());
     }
-    let (mut copies, ids) = (Copies::default(), Blocks::default());
+    let mut copies = Copies::default();
+    let ids = Blocks::default();
     copies.fetch(host, wants.clone()).await?;
     let local = host.view();
     for single in single_replies(reply) {

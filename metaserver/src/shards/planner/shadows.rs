@@ -25,7 +25,8 @@ impl Leader<'_> {
     /// # Errors
     /// The state cannot be read, or the outcome of a transaction is unknown.
     pub async fn drop_shadows(self) -> Result<usize> {
-        let (mut after, mut dropped) = (None, 0);
+        let mut after = None;
+        let mut dropped = 0;
         // Each transaction with a shard that is down would lock the others until it times out.
         let mut suspects: Vec<ShardSet> = Vec::new();
         loop {
@@ -40,7 +41,8 @@ impl Leader<'_> {
                 if suspects.contains(&shards) {
                     continue;
                 }
-                let (coordinator, facts) = (self.host.shard(), Facts::default());
+                let coordinator = self.host.shard();
+                let facts = Facts::default();
                 let plan = Plan {
                     seen: Version::default(),
                     request: None,
@@ -57,7 +59,9 @@ impl Leader<'_> {
 
     /// Runs one transaction for each condemned directory in turn, until only those with suspect shards are left.
     async fn dismantle(self, mut suspects: Vec<ShardSet>) -> Result<()> {
-        let (mut from, mut has_advanced, mut result) = (InodeId(0), false, Ok(()));
+        let mut from = InodeId(0);
+        let mut has_advanced = false;
+        let mut result = Ok(());
         loop {
             let Some(dir) = spanning_trees::next_condemned(&*self.host.view(), from)? else {
                 if !std::mem::take(&mut has_advanced) {

@@ -224,7 +224,8 @@ impl KvRead for View<'_> {
         let Some(to) = to else { return Ok(()) };
         let mut from = Bytes::copy_from_slice(from);
         while from[..] < *to {
-            let (mut records, mut end) = (BTreeMap::new(), Bytes::copy_from_slice(to));
+            let mut records = BTreeMap::new();
+            let mut end = Bytes::copy_from_slice(to);
             for shard in &sources {
                 let page = self.page(*shard, family, &from, to)?;
                 records.extend(page.records);

@@ -91,7 +91,8 @@ pub fn known(state: &dyn KvRead, role: Role, id: &str) -> Result<Known> {
 
 /// The command that records a certificate, or `None` if the state has nothing to learn from it.
 pub fn change_for(state: &dyn KvRead, credential: &Credential) -> Result<Option<Change>> {
-    let (role, id) = (credential.name.role, credential.name.id());
+    let role = credential.name.role;
+    let id = credential.name.id();
     let certificate = KnownCertificate {
         issued: credential.issued,
         validity: credential.validity(),

@@ -17,8 +17,10 @@ impl Record for PeerNote {
 /// One page of the notes whose keys start with `prefix` and continue with `from` or more. Their keys lack the prefix.
 pub fn page(state: &dyn KvRead, prefix: &[u8], from: &[u8]) -> Result<Vec<(Vec<u8>, PeerNote)>> {
     let prefix = [PREFIX, prefix].concat();
-    let (from, to) = ([&prefix, from].concat(), after_prefix(&prefix));
-    let (mut page, mut len) = (Vec::new(), 0);
+    let from = [&prefix, from].concat();
+    let to = after_prefix(&prefix);
+    let mut page = Vec::new();
+    let mut len = 0;
     try_scan(state, Family::System, &from, to.as_deref(), |key, value| {
         page.push((key[prefix.len()..].to_vec(), PeerNote::from_bytes(value)?));
         len += key.len() + value.len();

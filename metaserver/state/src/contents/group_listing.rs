@@ -62,7 +62,9 @@ fn page(
         );
         return Err(Error::new(Code::Invalid, text));
     }
-    let (mut chunks, mut seen, mut next) = (Vec::new(), 0, None);
+    let mut chunks = Vec::new();
+    let mut seen = 0;
+    let mut next = None;
     try_scan(
         state,
         Family::Chunks,

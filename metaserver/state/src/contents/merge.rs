@@ -31,7 +31,8 @@ pub fn merge(txn: &mut Txn<'_>, session: SessionId, merged: &Merged) -> OpResult
     } = merged;
     let mut file = txn.inode(*inode)?;
     receipts::accept_own(txn, session, receipt)?;
-    let (mut base, mut has_replaced) = (0u32, false);
+    let mut base = 0u32;
+    let mut has_replaced = false;
     let mut edit = Edit::new(txn, *inode, &mut file);
     for (offset, len) in runs {
         let span = Span::new(offset.0, u64::from(*len));

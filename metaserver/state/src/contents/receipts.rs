@@ -73,7 +73,8 @@ pub fn accept(txn: &mut Txn<'_>, actor: &Actor<'_>, receipt: &Receipt) -> OpResu
         );
         return Err(OpError::refused(Code::OldReceipt, text));
     };
-    let (present, min) = (row.present(), in_pool.redundancy.min_members());
+    let present = row.present();
+    let min = in_pool.redundancy.min_members();
     if present < min {
         let pool_name = in_pool.name.clone();
         return Err(Refusal::TooFewMembers {
@@ -141,7 +142,8 @@ pub fn check_fragments(
         return refuse(Code::BadReceipt, "there is no such erasure pool".into());
     };
     check_id(txn, session, pool, chunk)?;
-    let (actual, expected) = (receipt.fragment_len, scheme.fragment_len(len));
+    let actual = receipt.fragment_len;
+    let expected = scheme.fragment_len(len);
     if actual != expected {
         let why = format!("they have {actual} bytes each, expected {expected}");
         return refuse(Code::BadReceipt, why);
@@ -157,7 +159,8 @@ pub fn check_fragments(
     let host_of = |disk: &DiskId| Some(&topology.servers.get(&server_of(disk)?)?.host);
     let hosts = members.iter().filter_map(host_of).collect::<BTreeSet<_>>();
     if hosts.len() != scheme.fragments() {
-        let (needed, hosts) = (scheme.fragments(), hosts.len());
+        let needed = scheme.fragments();
+        let hosts = hosts.len();
         let why = format!("{scheme} needs {needed} hosts, but their group is on {hosts}");
         return refuse(Code::TooFewDisks, why);
     }

@@ -56,7 +56,8 @@ fn first_records<R: Record>(
     dir: InodeId,
     max: usize,
 ) -> OpResult<Vec<(Vec<u8>, R)>> {
-    let (prefix, mut found) = (keys::inode(dir), Vec::new());
+    let prefix = keys::inode(dir);
+    let mut found = Vec::new();
     let end = after_prefix(&prefix);
     txn.scan(family, &prefix, end.as_deref(), |key, record| {
         found.push((key.to_vec(), record));

@@ -71,7 +71,8 @@ pub fn list(
     let mut replies = Vec::with_capacity(ops.len());
     for (at, op) in ops.iter().enumerate() {
         if txn.names_seen() > NAMES_MAX {
-            let (ops, limit) = (at, NAMES_MAX);
+            let ops = at;
+            let limit = NAMES_MAX;
             return Err(Refusal::ListExaminesTooMany { ops, limit }.into());
         }
         let reply = super::run(txn, actor, op).map_err(|stop| match stop {
@@ -80,7 +81,8 @@ pub fn list(
         })?;
         replies.push(reply);
         if txn.changes_since(before) > changes_max {
-            let (ops, limit) = (at + 1, changes_max);
+            let ops = at + 1;
+            let limit = changes_max;
             return Err(Refusal::ListChangesTooMany { ops, limit }.into());
         }
     }

@@ -223,7 +223,9 @@ impl Lowering<'_, '_> {
         if !crosses(&at, &target) {
             self.push_local(op.clone(), None);
         } else if let Op::RemoveTree { snapshots, .. } = op {
-            let (inode, named_at, snapshots) = (old.inode, old.modified_at, *snapshots);
+            let inode = old.inode;
+            let named_at = old.modified_at;
+            let snapshots = *snapshots;
             self.steps.push(if target.shadows.is_empty() {
                 Step::RemoveTree {
                     at,
@@ -250,7 +252,8 @@ impl Lowering<'_, '_> {
     }
 
     fn rename(&mut self, from: Entry, to: Entry, mode: RenameMode) -> OpResult<OpReply> {
-        let (moved, old) = (self.dentry(&from)?, self.dentry(&to)?);
+        let moved = self.dentry(&from)?;
+        let old = self.dentry(&to)?;
         let reply = self.dispatch()?;
         let target = self.target(moved.ok_or_else(outdated)?.inode)?;
         let other = old.as_ref().map(|old| self.target(old.inode)).transpose()?;
@@ -267,7 +270,8 @@ impl Lowering<'_, '_> {
         self.push_shadows(to.parent, target.shards())?;
         if let (Some(other), RenameMode::Exchange) = (other, mode) {
             self.push_shadows(from.parent, other.shards())?;
-            let (first, second) = ((from, target), (to, other));
+            let first = (from, target);
+            let second = (to, other);
             self.steps.push(Step::Exchange { first, second });
             return Ok(reply);
         }
@@ -414,7 +418,8 @@ impl Lowering<'_, '_> {
 
     /// The directories down to `dir` that a shard does not hold, from the top.
     fn missing_shadows(&mut self, dir: InodeId, shard: ShardId) -> OpResult<Vec<Ancestor>> {
-        let (mut missing, mut at) = (Vec::new(), dir);
+        let mut missing = Vec::new();
+        let mut at = dir;
         while at.shard() != shard {
             let record = self.txn.referred_ancestor(at)?;
             if record.shadowed_by().contains(shard) {

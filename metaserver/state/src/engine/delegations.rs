@@ -178,7 +178,8 @@ impl Table {
     }
 
     pub(crate) fn insert(&mut self, root: InodeId, record: &DelegationRecord) {
-        let (first, count) = (root, 1);
+        let first = root;
+        let count = 1;
         self.add_range(root, record.session, InodeRange { first, count });
         for range in &record.ranges {
             self.add_range(root, record.session, *range);

@@ -107,7 +107,8 @@ pub fn visible(
     budget: &mut ScanBudget,
 ) -> Result<Result<Found, TooMany>> {
     let mut found = Vec::new();
-    let (mut more, mut found_weight) = (false, 0);
+    let mut more = false;
+    let mut found_weight = 0;
     let Some(span) = span.common(Span {
         start: 0,
         end: file.size,

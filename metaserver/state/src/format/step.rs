@@ -235,7 +235,8 @@ pub enum DirectoryChange {
 impl Step {
     /// The shards that run a half of this step.
     pub fn shards(&self) -> ShardSet {
-        let (parent, owner) = (Entry::shards, |inode: &InodeId| ShardSet::of(inode.shard()));
+        let parent = Entry::shards;
+        let owner = |inode: &InodeId| ShardSet::of(inode.shard());
         match self {
             Step::Local { shard, .. } => ShardSet::of(*shard),
             Step::Shadow { shard, ancestors } => {

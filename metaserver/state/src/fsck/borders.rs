@@ -145,11 +145,13 @@ pub fn page(state: &dyn KvRead, from: Option<&[u8]>) -> Result<(Vec<Shared>, Opt
         }
     };
     let own = shard_of(state)?;
-    let (mut found, mut scanned) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut scanned = 0;
     let mut next = (part == INODES).then(|| vec![DENTRIES]);
     try_scan(state, family, from, None, |key, value| {
         if part == INODES {
-            let (inode, record) = (keys::parse_inode(key)?, InodeRecord::from_bytes(value)?);
+            let inode = keys::parse_inode(key)?;
+            let record = InodeRecord::from_bytes(value)?;
             let shadows = record.shadowed_by();
             found.extend(shadows.iter().map(|shard| Shared::Shadow(inode, shard)));
             if record.is_shadow() {
@@ -158,8 +160,8 @@ pub fn page(state: &dyn KvRead, from: Option<&[u8]>) -> Result<(Vec<Shared>, Opt
                 found.push(Shared::Entry(record.parent, record.name, inode));
             }
         } else {
-            let ((dir, name), dentry) =
-                (keys::parse_dentry(key)?, DentryRecord::from_bytes(value)?);
+            let (dir, name) = keys::parse_dentry(key)?;
+            let dentry = DentryRecord::from_bytes(value)?;
             if dentry.inode.shard() != own {
                 found.push(Shared::Entry(dir, name.to_vec(), dentry.inode));
             }
@@ -208,7 +210,8 @@ pub fn check_shards(states: &[&dyn KvRead]) -> Result<Vec<String>> {
         let wrong = findings.wrong.found.iter();
         faults.extend(wrong.map(|wrong| format!("shard {number} has {wrong:?}")));
 
-        let (own, mut next) = (shard_of(state)?, Some(vec![INODES]));
+        let own = shard_of(state)?;
+        let mut next = Some(vec![INODES]);
         while let Some(from) = next {
             let (records, following) = page(state, Some(&from))?;
             next = following;
@@ -220,7 +223,8 @@ pub fn check_shards(states: &[&dyn KvRead]) -> Result<Vec<String>> {
                     ));
                     continue;
                 };
-                let (here, there) = (half(state, &record)?, half(*other_state, &record)?);
+                let here = half(state, &record)?;
+                let there = half(*other_state, &record)?;
                 if here.contradicts(&there) {
                     faults.push(format!(
                         "{record:?} is {here:?} in shard {number} and {there:?} in shard {other}"

@@ -98,8 +98,11 @@ impl<'a> Paths<'a> {
 }
 
 fn ascend(state: &dyn KvRead, inode: InodeId, top: InodeId) -> Result<Ascent> {
-    let (mut at, mut kept, mut past) = (inode, Kept::Live, Vec::new());
-    let (mut names, mut len) = (Vec::new(), 0);
+    let mut at = inode;
+    let mut kept = Kept::Live;
+    let mut past = Vec::new();
+    let mut names = Vec::new();
+    let mut len = 0;
     // The limit also ends a cycle in a damaged state.
     while at != top && len <= PATH_LEN_MAX {
         let Some(record) = load::<InodeRecord>(state, Family::Inodes, &keys::inode(at))? else {

@@ -155,7 +155,8 @@ impl Recount {
             .collect();
         let mut findings = Findings::default();
         findings.wrong.more = self.is_partial || wrong.len() > self.limits.listed;
-        let (mut paths, mut paths_len) = (Paths::new(state), 0);
+        let mut paths = Paths::new(state);
+        let mut paths_len = 0;
         // A rehearsal of the command, which is never written.
         let mut txn = Txn::new(state);
         txn.load_level()?;

@@ -103,7 +103,8 @@ impl Pass {
 }
 
 fn inode(state: &dyn KvRead, key: &[u8], value: &[u8], sink: Sink<'_>) -> Result<()> {
-    let (id, record) = (keys::parse_inode(key)?, InodeRecord::from_bytes(value)?);
+    let id = keys::parse_inode(key)?;
+    let record = InodeRecord::from_bytes(value)?;
     if record.is_shadow() {
         return shadow(state, id, &record, sink);
     }
@@ -155,7 +156,8 @@ fn shadow(state: &dyn KvRead, id: InodeId, record: &InodeRecord, sink: Sink<'_>)
 
 fn dentry(_: &dyn KvRead, key: &[u8], value: &[u8], sink: Sink<'_>) -> Result<()> {
     let directory = keys::parse_dentry(key)?.0;
-    let (parent, record) = (Subject::Inode(directory), DentryRecord::from_bytes(value)?);
+    let parent = Subject::Inode(directory);
+    let record = DentryRecord::from_bytes(value)?;
     if record.inode.shard() == directory.shard() {
         sink(Subject::Inode(record.inode), Count::Links, Side::Counted, 1);
     }
@@ -184,7 +186,8 @@ fn old_extent(_: &dyn KvRead, _: &[u8], value: &[u8], sink: Sink<'_>) -> Result<
 
 fn reference(extent: &ExtentRecord, sink: Sink<'_>) {
     if let ExtentSource::Chunk { pool, chunk, .. } = extent.source {
-        let (subject, len) = (Subject::Chunk(pool, chunk), extent.len.into());
+        let subject = Subject::Chunk(pool, chunk);
+        let len = extent.len.into();
         sink(subject, Count::References, Side::Counted, 1);
         sink(subject, Count::ReferencedBytes, Side::Counted, len);
     }
@@ -192,7 +195,8 @@ fn reference(extent: &ExtentRecord, sink: Sink<'_>) {
 
 fn xattr(_: &dyn KvRead, key: &[u8], _: &[u8], sink: Sink<'_>) -> Result<()> {
     let (inode, name) = keys::parse_xattr(key)?;
-    let (subject, len) = (Subject::Inode(inode), name.len() as i128 + 1);
+    let subject = Subject::Inode(inode);
+    let len = name.len() as i128 + 1;
     sink(subject, Count::XattrNameBytes, Side::Counted, len);
     Ok(())
 }
@@ -215,7 +219,8 @@ fn usage_of(directory: InodeId, side: Side, usage: UsageChange, sink: Sink<'_>) 
 fn removed(_: &dyn KvRead, key: &[u8], value: &[u8], sink: Sink<'_>) -> Result<()> {
     let directory = keys::parse_removed(key)?.0;
     let record = RemovedRecord::from_bytes(value)?;
-    let (subject, bytes) = (Subject::Inode(record.inode), record.bytes.cast_signed());
+    let subject = Subject::Inode(record.inode);
+    let bytes = record.bytes.cast_signed();
     sink(subject, Count::RemovedNames, Side::Counted, 1);
     sink(subject, Count::KeptBytes, Side::Recorded, bytes);
     usage_of(directory, Side::Counted, UsageChange::removed(bytes), sink);
@@ -224,12 +229,14 @@ fn removed(_: &dyn KvRead, key: &[u8], value: &[u8], sink: Sink<'_>) -> Result<(
 
 fn chunk(_: &dyn KvRead, key: &[u8], value: &[u8], sink: Sink<'_>) -> Result<()> {
     let (pool, chunk) = keys::parse_chunk(key)?;
-    let (subject, record) = (Subject::Chunk(pool, chunk), ChunkRecord::from_bytes(value)?);
+    let subject = Subject::Chunk(pool, chunk);
+    let record = ChunkRecord::from_bytes(value)?;
     let (references, bytes) = (record.references.into(), record.referenced.into());
     sink(subject, Count::References, Side::Recorded, references);
     sink(subject, Count::ReferencedBytes, Side::Recorded, bytes);
     if let Some((pool, chunk)) = record.forwarded_to() {
-        let (target, len) = (Subject::Chunk(pool, chunk), record.len.into());
+        let target = Subject::Chunk(pool, chunk);
+        let len = record.len.into();
         sink(target, Count::References, Side::Counted, 1);
         sink(target, Count::ReferencedBytes, Side::Counted, len);
     }

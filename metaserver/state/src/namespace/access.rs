@@ -87,7 +87,8 @@ pub(crate) fn require_owner(
     if owns(caller, record) {
         return Ok(());
     }
-    let (owner, file) = (record.uid, Subject::of(record));
+    let owner = record.uid;
+    let file = Subject::of(record);
     Err(Refusal::NotOwner {
         owner,
         action,
@@ -102,7 +103,8 @@ pub fn check_owner(caller: &Caller, record: &InodeRecord, doing: &str) -> Result
     if owns(caller, record) {
         return Ok(());
     }
-    let (owner, file) = (record.uid, shown(record));
+    let owner = record.uid;
+    let file = shown(record);
     let text = format!("only the owner, user {owner}, may {doing} {file}");
     Err(Error::new(Code::NotPermitted, text))
 }

@@ -34,7 +34,8 @@ pub(crate) fn reach(state: &dyn KvRead, caller: &Caller, inode: InodeId) -> Resu
     if !caller.is_confined() || caller.has_claim(Claim::Within(InodeId::ROOT)) || is_open() {
         return Ok(Reach::Inside);
     }
-    let (mut next, mut visited) = (vec![inode], BTreeSet::new());
+    let mut next = vec![inode];
+    let mut visited = BTreeSet::new();
     while let Some(at) = next.pop().filter(|_| visited.len() < VISITED_MAX) {
         if caller.has_claim(Claim::Within(at)) {
             return Ok(Reach::Inside);
@@ -66,7 +67,8 @@ fn directory_of(record: &InodeRecord) -> Result<InodeId> {
 
 /// The directories of a file's names.
 fn linked_in(state: &dyn KvRead, file: InodeId) -> Result<Vec<InodeId>> {
-    let (from, mut dirs) = (keys::inode(file), Vec::new());
+    let from = keys::inode(file);
+    let mut dirs = Vec::new();
     let to = after_prefix(&from);
     try_scan(state, Family::Names, &from, to.as_deref(), |key, _| {
         dirs.push(keys::parse_name(key)?.1);

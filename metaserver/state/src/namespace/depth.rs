@@ -29,7 +29,8 @@ pub fn check(txn: &mut Txn<'_>, directory: InodeId, levels: usize) -> OpResult<(
 
 /// The number of a directory's ancestors, capped at one above the limit.
 fn measure(txn: &Txn<'_>, directory: InodeId) -> OpResult<usize> {
-    let (mut depth, mut at) = (0, directory);
+    let mut depth = 0;
+    let mut at = directory;
     while depth <= DIRECTORY_DEPTH_MAX
         && let Some(parent) = parent_of(txn, at)?
     {

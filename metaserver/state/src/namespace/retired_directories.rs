@@ -39,7 +39,8 @@ pub fn is_retired(state: &dyn KvRead, dir: InodeId) -> Result<bool> {
 /// is a whole tree. Each is a whole transaction.
 pub fn retired(state: &dyn KvRead, after: Option<InodeId>, max: usize) -> Result<Vec<Step>> {
     let from = key(after.map_or(InodeId(0), |dir| InodeId(dir.0.saturating_add(1))));
-    let (to, mut dirs) = (after_prefix(PREFIX), Vec::new());
+    let to = after_prefix(PREFIX);
+    let mut dirs = Vec::new();
     try_scan(state, Family::System, &from, to.as_deref(), |key, _| {
         if dirs.len() == max {
             return Ok(ControlFlow::Break(()));

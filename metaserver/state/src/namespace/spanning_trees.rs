@@ -42,7 +42,8 @@ pub(crate) fn is_condemned(record: &InodeRecord) -> bool {
 pub fn next_condemned(state: &dyn KvRead, from: InodeId) -> Result<Option<InodeId>> {
     let hidden = hidden_directory(shard_of(state)?);
     let from = keys::dentry(hidden, &hidden_name(from, true));
-    let (to, mut found) = (after_prefix(&keys::inode(hidden)), None);
+    let to = after_prefix(&keys::inode(hidden));
+    let mut found = None;
     try_scan(state, Family::Dentries, &from, to.as_deref(), |_, value| {
         found = Some(DentryRecord::from_bytes(value)?.inode);
         Ok(ControlFlow::Break(()))

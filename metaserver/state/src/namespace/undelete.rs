@@ -150,7 +150,8 @@ fn set_expiry(txn: &mut Txn<'_>, key: &[u8], until: Nanos) -> OpResult<()> {
 /// A time after the expiry of an entry that was removed from a directory, if any is kept. The directory must outlive
 /// it.
 pub fn until_empty(txn: &Txn<'_>, directory: InodeId) -> OpResult<Option<Nanos>> {
-    let (prefix, mut found) = (keys::inode(directory), None);
+    let prefix = keys::inode(directory);
+    let mut found = None;
     let to = after_prefix(&prefix);
     txn.scan(
         Family::Removed,
@@ -360,7 +361,8 @@ pub fn with_earlier_versions(state: &dyn KvRead, chosen: &[Vec<u8>]) -> Result<V
             next = last_name(state, dir)?;
         }
     }
-    let (mut ranges, mut found) = (Vec::from_iter(newest), Vec::new());
+    let mut ranges = Vec::from_iter(newest);
+    let mut found = Vec::new();
     while let Some((from, to)) = ranges.pop() {
         let first = found.len();
         try_scan(
@@ -417,7 +419,8 @@ pub fn next_to_expire(state: &dyn KvRead, max: usize) -> Result<Vec<(Nanos, u64)
 
 /// Up to `max` removed names that expire by a time, with their expiry times, in that order.
 fn expiring(state: &dyn KvRead, by: Nanos, max: usize) -> Result<Vec<(Nanos, Vec<u8>)>> {
-    let (prefix, mut found) = (keys::expiries(), Vec::new());
+    let prefix = keys::expiries();
+    let mut found = Vec::new();
     let to = after_prefix(&prefix);
     try_scan(state, Family::System, &prefix, to.as_deref(), |key, _| {
         let (until, key) = keys::parse_expiry(key)?;
@@ -433,7 +436,8 @@ fn expiring(state: &dyn KvRead, by: Nanos, max: usize) -> Result<Vec<(Nanos, Vec
 /// Purges the removed names of a directory that is being purged, within a budget of `left` records. Returns whether it
 /// finished.
 pub fn release_in(txn: &mut Txn<'_>, directory: InodeId, left: &mut usize) -> OpResult<bool> {
-    let (prefix, mut found) = (keys::inode(directory), Vec::new());
+    let prefix = keys::inode(directory);
+    let mut found = Vec::new();
     let to = after_prefix(&prefix);
     txn.scan(
         Family::Removed,

@@ -103,7 +103,9 @@ fn check(
     let Err(fault) = ownership(record).check_set_attr(caller, acl.as_ref(), set, is_open) else {
         return Ok(());
     };
-    let (user, owner, file) = (caller.uid, record.uid, Subject::of(record));
+    let user = caller.uid;
+    let owner = record.uid;
+    let file = Subject::of(record);
     let not_owner = |action, file| Refusal::NotOwner {
         owner,
         action,

@@ -48,13 +48,11 @@ impl Reader<'_> {
         let file = self.inode(inode)?;
         check_file(inode, &file)?;
         self.check(inode, &file, AccessMask::READ)?;
-        let (span, mut budget) = (
-            Span {
-                start: start.min(end),
-                end,
-            },
-            ScanBudget::ANY,
-        );
+        let span = Span {
+            start: start.min(end),
+            end,
+        };
+        let mut budget = ScanBudget::ANY;
         let (found, more) = visible(
             self.state,
             inode,

@@ -37,7 +37,8 @@ impl Reader<'_> {
         with_extents: bool,
         capability: Capabilities<'_>,
     ) -> Result<ReadReply> {
-        let (mut contents, mut has_remote) = (Vec::new(), false);
+        let mut contents = Vec::new();
+        let mut has_remote = false;
         let describe = |inode, record: Option<InodeRecord>| {
             has_remote |= record.is_none();
             contents.push(match record {

@@ -35,7 +35,8 @@ impl Reader<'_> {
                 GatewayAnswer::Lease(leases::of(self.state, *inode)?)
             }
             GatewayRead::LeaseForBlock { inode, default_len } => {
-                let (file, lease) = (self.inode(*inode)?, leases::of(self.state, *inode)?);
+                let file = self.inode(*inode)?;
+                let lease = leases::of(self.state, *inode)?;
                 let is_holder = lease
                     .as_ref()
                     .is_some_and(|lease| lease.uid == self.caller.uid);
@@ -82,7 +83,8 @@ impl Reader<'_> {
     }
 
     fn path_entries(&self, mut dir: InodeId, path: &[u8]) -> Result<Vec<PathEntry>> {
-        let (mut entries, mut record) = (Vec::new(), self.directory(dir)?);
+        let mut entries = Vec::new();
+        let mut record = self.directory(dir)?;
         for name in path.split(|byte| *byte == b'/').take(PATH_LEN_MAX / 2) {
             let Some(dentry) = self.dentry(dir, &record, name)? else {
                 break;

@@ -29,7 +29,8 @@ impl Reader<'_> {
             let text = format!("too many paths in one request: {}", inodes.len());
             return Err(Error::new(Code::TooBig, text));
         }
-        let (mut known, mut len) = (BTreeMap::new(), 0);
+        let mut known = BTreeMap::new();
+        let mut len = 0;
         let mut paths = Vec::with_capacity(inodes.len());
         for inode in inodes {
             let path = self.path(base, (*inode, are_on_the_way), &mut known);
@@ -77,7 +78,8 @@ impl Reader<'_> {
                 format!("inode {inode} has no name, or its primary name is outside this directory");
             Error::new(Code::NotFound, text)
         };
-        let (mut at, mut record) = (inode, self.inode(inode)?);
+        let mut at = inode;
+        let mut record = self.inode(inode)?;
         if is_on_the_way {
             self.check_on_the_way(at, &record)?;
         }
@@ -102,7 +104,8 @@ impl Reader<'_> {
                 {
                     return Err(outside());
                 }
-                let (above, path) = (Some(parent), Vec::new());
+                let above = Some(parent);
+                let path = Vec::new();
                 break PartialPath { above, path };
             };
             self.check_on_the_way(parent, &above)?;

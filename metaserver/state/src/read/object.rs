@@ -150,7 +150,8 @@ impl Reader<'_> {
     ) -> Result<Reached<Location>> {
         let mut above = Vec::new();
         loop {
-            let (name, is_last) = (names[above.len()], above.len() + 1 == names.len());
+            let name = names[above.len()];
+            let is_last = above.len() + 1 == names.len();
             let kind = is_last.then_some(if path.is_directory() {
                 FileKind::Directory
             } else {
@@ -158,8 +159,8 @@ impl Reader<'_> {
             });
             let mut entry = None;
             if let Some(dentry) = self.dentry(dir.inode, &dir.record, name)? {
-                let (inode, goes_on) =
-                    (dentry.inode, dentry.kind == FileKind::Directory && !is_last);
+                let inode = dentry.inode;
+                let goes_on = dentry.kind == FileKind::Directory && !is_last;
                 let Some(record) = self.local(inode)? else {
                     let goal = if goes_on {
                         let done: usize = names[..=above.len()]

@@ -21,7 +21,9 @@ fn count(found: &mut Owners, record: &InodeRecord) {
 
 impl Reader<'_> {
     pub(super) fn owners(&self, tasks: &[Task]) -> Result<Owners> {
-        let (mut found, mut tasks, mut left) = (Owners::default(), tasks.to_vec(), VISITED_MAX);
+        let mut found = Owners::default();
+        let mut tasks = tasks.to_vec();
+        let mut left = VISITED_MAX;
         while left > 0
             && let Some(Task { inode: dir, after }) = tasks.pop()
         {

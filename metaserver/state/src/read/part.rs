@@ -68,7 +68,8 @@ pub fn snapshot_of(read: &Read) -> View {
 
 /// The cursor of a page of `Touched` in another shard. `after` is that shard's own cursor.
 pub fn cursor_in(shard: ShardId, after: Option<&[u8]>) -> Vec<u8> {
-    let (shard, after) = (shard.0.to_be_bytes(), after.unwrap_or_default());
+    let shard = shard.0.to_be_bytes();
+    let after = after.unwrap_or_default();
     [&[IN_OTHER_SHARD][..], &shard[..], after].concat()
 }
 

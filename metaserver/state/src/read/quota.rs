@@ -57,7 +57,8 @@ impl Reader<'_> {
             let text = "only an administrator can list all quotas";
             return Err(Error::new(Code::NotPermitted, text));
         }
-        let (shard, mut found) = (shard_of(self.state)?, Vec::new());
+        let shard = shard_of(self.state)?;
+        let mut found = Vec::new();
         while found.len() < QUOTAS_PER_REPLY_MAX {
             let dirs = indexed_after(self.state, after, QUOTAS_PER_REPLY_MAX - found.len())?;
             let Some(last) = dirs.last() else { break };

@@ -71,7 +71,8 @@ impl Reader<'_> {
             for at in [Some(older), newer].into_iter().flatten() {
                 history::find(self.state, dir, at)?;
             }
-            let (touched, next) = (Vec::new(), None);
+            let touched = Vec::new();
+            let next = None;
             return Ok(ReadReply::Touched { touched, next });
         }
         let mut reply = history::touched(self.state, dir, (older, newer), after)?;
@@ -100,7 +101,8 @@ impl Reader<'_> {
             caller: self.caller,
             snapshot: None,
         };
-        let (mut may_list, mut names) = (BTreeMap::new(), BTreeSet::new());
+        let mut may_list = BTreeMap::new();
+        let mut names = BTreeSet::new();
         for one in touched {
             let Touched::Name(dir, name) = one else {
                 continue;
@@ -129,7 +131,8 @@ impl Reader<'_> {
         let own = history::list(self.state, dir, Version(0), usize::MAX)?;
         let mut alone: BTreeMap<Version, u64> = own.iter().map(|(at, _)| (*at, 0)).collect();
         let all = Table::load(self.state, Version(0))?;
-        let (mut usage, mut counts) = (SnapshotUsage::default(), Vec::new());
+        let mut usage = SnapshotUsage::default();
+        let mut counts = Vec::new();
         let prefix = keys::bytes_of_covers();
         let to = after_prefix(&prefix);
         try_scan(
@@ -174,7 +177,8 @@ impl Reader<'_> {
         // Whether each visited directory is inside the tree.
         let mut is_inside = BTreeMap::new();
         for dir in own {
-            let (mut way, mut at) = (Vec::new(), dir);
+            let mut way = Vec::new();
+            let mut at = dir;
             let inside = loop {
                 if let Some(known) = is_inside.get(&at) {
                     break *known;

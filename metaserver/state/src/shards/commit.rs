@@ -115,7 +115,8 @@ fn take_step(
     }
     let mut record = load(txn.state(), id)?;
     let status = record.state.step(step);
-    let (mut answer, mut applied) = (Bytes::new(), None);
+    let mut answer = Bytes::new();
+    let mut applied = None;
     match (record.state, status.state) {
         (State::InDoubt { .. }, State::Decided(Outcome::Commit(version))) => {
             answer = prepared::commit(txn, id, version)?;

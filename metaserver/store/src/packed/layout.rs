@@ -85,7 +85,9 @@ impl Layout {
                 }
             }
             Key::Chunk => {
-                let (pool, hash, id) = (take(&mut key)?, take::<8>(&mut key)?, take(&mut key)?);
+                let pool = take(&mut key)?;
+                let hash = take::<8>(&mut key)?;
+                let id = take(&mut key)?;
                 row.key = [u16::from_be_bytes(pool).into(), u64::from_be_bytes(id)];
                 if hash != chunk_hash(row.key[1]) {
                     return None;

@@ -121,7 +121,8 @@ impl Packed {
     fn expand(&self) -> Option<Block> {
         let mut columns = Columns::new(self.family);
         columns.bits = Bits::of(&self.bits);
-        let (mut zstd, mut left) = (Decompressor::new().ok()?, LEN_MAX);
+        let mut zstd = Decompressor::new().ok()?;
+        let mut left = LEN_MAX;
         for (stream, (len, frame)) in columns.streams().into_iter().zip(&self.streams) {
             left = left.checked_sub(*len as usize)?;
             if *len > 0 {
@@ -203,7 +204,9 @@ impl Columns {
     }
 
     fn read(&mut self, block: &mut Block) -> Option<()> {
-        let (bits, row, out) = (&mut self.bits, &mut self.row, &mut block.bytes);
+        let bits = &mut self.bits;
+        let row = &mut self.row;
+        let out = &mut block.bytes;
         let mut texts = None;
         if self.fits.read(bits, 0)? == 1 {
             for (column, number) in self.key.iter_mut().zip(&mut row.key) {

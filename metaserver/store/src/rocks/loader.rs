@@ -76,7 +76,8 @@ impl<'a> Loader<'a> {
         table.finish().map_err(failed)?;
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
-        let (family, path) = (current.family(family)?, self.path());
+        let family = current.family(family)?;
+        let path = self.path();
         current
             .db
             .ingest_external_file_cf_opts(family, &options, vec![&path])

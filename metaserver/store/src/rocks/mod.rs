@@ -464,7 +464,8 @@ pub fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to).map_err(|error| io_error(to, "cannot be created", error))?;
     for entry in fs::read_dir(from).map_err(|error| io_error(from, "cannot be listed", error))? {
         let entry = entry.map_err(|error| io_error(from, "cannot be listed", error))?;
-        let (source, target) = (entry.path(), to.join(entry.file_name()));
+        let source = entry.path();
+        let target = to.join(entry.file_name());
         let is_table = source
             .extension()
             .is_some_and(|extension| extension == "sst");

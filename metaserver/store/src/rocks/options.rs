@@ -121,7 +121,8 @@ pub(super) fn family_options(resources: &Resources) -> Options {
 }
 
 pub(super) fn open_db(path: &Path, resources: &Resources, purpose: Use) -> Result<DB> {
-    let (family, jobs) = (family_options(resources), resources.sizes.jobs);
+    let family = family_options(resources);
+    let jobs = resources.sizes.jobs;
     let mut db = family.clone();
     db.create_if_missing(true);
     db.create_missing_column_families(true);

@@ -21,7 +21,8 @@ const SNAPSHOT_DIVISOR: usize = 4;
 pub async fn evict_inodes(state: Arc<MountState>, notifier: Notifier, most: usize) {
     loop {
         sleep(deadlines::HOUSEKEEPING).await;
-        let (mut inodes, snapshots) = (state.inodes.eviction_candidates(most), &state.snapshots);
+        let mut inodes = state.inodes.eviction_candidates(most);
+        let snapshots = &state.snapshots;
         inodes.extend((snapshots.inodes).eviction_candidates(most / SNAPSHOT_DIVISOR));
         if inodes.is_empty() {
             continue;
@@ -62,7 +63,8 @@ pub async fn poll_open_files(state: Arc<MountState>) {
     let mut polled: HashMap<ShardId, (Option<u64>, Option<Instant>)> = HashMap::new();
     loop {
         sleep(deadlines::HOUSEKEEPING).await;
-        let (now, caches) = (Instant::now(), state.client.metadata_caches());
+        let now = Instant::now();
+        let caches = state.client.metadata_caches();
         let streams = Vec::from_iter(caches.map(|cache| (cache.shard(), cache.stream_id(now))));
         for (shard, stream) in streams {
             let (known, due_at) = polled.get(&shard).copied().unwrap_or((None, Some(now)));

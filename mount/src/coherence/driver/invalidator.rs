@@ -97,7 +97,8 @@ impl MountState {
     }
 
     fn handle_own_change(&self, change: &OwnChange) {
-        let (inode, file) = (change.inode, self.client.shared_if_open(change.inode));
+        let inode = change.inode;
+        let file = self.client.shared_if_open(change.inode);
         if file.is_some_and(|file| file.is_appending()) {
             // The pages and the size may have been refreshed since the call, without its data.
             self.inodes.file(inode, |state| state.mark_stale());

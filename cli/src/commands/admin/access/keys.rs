@@ -47,7 +47,8 @@ impl Keys {
 }
 
 async fn rotate(client: &Client) -> Result<KeyStatus> {
-    let (mut status, begun) = (client.rotate_keys().await?, Instant::now());
+    let mut status = client.rotate_keys().await?;
+    let begun = Instant::now();
     while status.rotating {
         ensure!(
             begun.elapsed() < ROTATED_WITHIN,

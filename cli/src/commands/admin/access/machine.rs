@@ -85,7 +85,8 @@ struct Rights {
 
 impl Rights {
     async fn grant(&self, client: &Client) -> Result<Grant> {
-        let (mut dirs, mut above) = (Vec::new(), BTreeSet::new());
+        let mut dirs = Vec::new();
+        let mut above = BTreeSet::new();
         for path in RemotePath::parse_all(&self.dirs)? {
             let mut attr = client.stat(path.bytes()).await?;
             if attr.kind != FileKind::Directory {
@@ -203,7 +204,8 @@ pub async fn describe(
     client: &Client,
     machine: &machines::Machine,
 ) -> Result<(Value, Vec<String>)> {
-    let (grant, mut dirs) = (&machine.grant, Vec::new());
+    let grant = &machine.grant;
+    let mut dirs = Vec::new();
     for dir in &grant.dirs {
         dirs.push(roles::path_of(client, *dir).await?);
     }
@@ -233,7 +235,8 @@ pub fn table() -> Table {
 }
 
 async fn list(context: &Context, client: &Client, only: Option<&String>) -> Result<()> {
-    let (mut all, mut table) = (Vec::new(), table());
+    let mut all = Vec::new();
+    let mut table = table();
     for machine in client.machines().await? {
         if only.is_none_or(|name| *name == machine.name) {
             let (json, row) = describe(client, &machine).await?;

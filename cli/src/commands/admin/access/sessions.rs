@@ -108,7 +108,8 @@ async fn evict(context: &Context, id: ClientTag) -> Result<()> {
             joined(&unidentified)
         );
     }
-    let (sessions, locks) = (client.sessions.len() as u64, client.locks().count() as u64);
+    let sessions = client.sessions.len() as u64;
+    let locks = client.locks().count() as u64;
     if context.json {
         return context.print_json(&json!({
             "id": client.id.to_string(),
@@ -186,7 +187,8 @@ fn clients_text(clients: &[ClientInfo]) -> String {
 }
 
 fn lock_text(lock: &Lock) -> String {
-    let (mode, start) = (mode(lock), lock.start);
+    let mode = mode(lock);
+    let start = lock.start;
     match (lock.kind, lock.end) {
         (LockKind::Whole, _) => format!("{mode} lock"),
         (LockKind::Ranges, END) => format!("{mode} lock from byte {start}"),
@@ -195,9 +197,11 @@ fn lock_text(lock: &Lock) -> String {
 }
 
 fn files_text(clients: &[ClientInfo], paths: &Paths, limit: usize) -> String {
-    let (mut table, mut is_empty) = (Table::new(&["ID", "HOLDS", "PID", "PATH"], &[2]), true);
+    let mut table = Table::new(&["ID", "HOLDS", "PID", "PATH"], &[2]);
+    let mut is_empty = true;
     for client in clients {
-        let (id, files) = (client.id.to_string(), files(client));
+        let id = client.id.to_string();
+        let files = files(client);
         is_empty &= files.is_empty();
         for (inode, lock) in files.iter().take(limit) {
             let unnamed = || format!("(inode {}, without a visible name)", inode.0);

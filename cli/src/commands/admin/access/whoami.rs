@@ -21,7 +21,8 @@ impl Whoami {
         let found = ClientFile::find(context.cluster.as_deref())?;
         let path = found.0.clone();
         let ask = async |client: &Client| {
-            let (accounts, identity) = (client.accounts().await?, client.file().identity()?);
+            let accounts = client.accounts().await?;
+            let identity = client.file().identity()?;
             let mut described = None;
             if accounts.user(identity.name().id()).is_none()
                 && let Some(own) = client.own_machine().await?

@@ -103,7 +103,8 @@ async fn first_link(file: &ClientFile, wanted: Option<ServerId>) -> Result<(Serv
         bail!("there is no metaserver {id}: 'quarry metaserver status' lists them");
     }
     found.sort_by_key(|result| !matches!(result.says, Role::Leads | Role::Follows(Some(_))));
-    let (mut reasons, mut has_none) = (String::new(), false);
+    let mut reasons = String::new();
+    let mut has_none = false;
     for result in found {
         let server = result.server;
         let reason = match ask(&*transport, result).await {

@@ -124,7 +124,8 @@ impl Top {
         for (dir, rates) in busiest(shards, |shard| &shard.directories, self.rows) {
             dirs.push((path_of(client, dir).await?, rates));
         }
-        let (mut text, mut value) = (String::new(), json!({}));
+        let mut text = String::new();
+        let mut value = json!({});
         for (key, title, rows) in [
             ("users", "user", users.collect()),
             ("machines", "machine", machines.collect()),

@@ -50,7 +50,8 @@ impl WhatIf {
         let disks = self.disk.iter().copied().map(Device::Disk);
         let devices = disks.chain(self.server.iter().copied().map(Device::Server));
         let racks = self.rack.iter().map(|rack| clean(rack));
-        let (devices, racks) = (devices.collect(), Vec::from_iter(racks));
+        let devices = devices.collect();
+        let racks = Vec::from_iter(racks);
         let work = async |client: &Client| {
             let impact = client.what_if(devices, racks.clone()).await?;
             let quorum = client.quorum_loss(self.server.clone(), racks).await?;
@@ -94,7 +95,8 @@ impl WhatIf {
 }
 
 async fn print_files(context: &Context, client: &Client, impact: &Impact) -> Result<Counts> {
-    let (mut counts, mut printed) = (Counts::default(), Ok(()));
+    let mut counts = Counts::default();
+    let mut printed = Ok(());
     if impact.count(Impact::DEGRADED) + impact.count(Impact::UNAVAILABLE) == 0 {
         return Ok(counts);
     }
@@ -130,7 +132,8 @@ fn print_file(context: &Context, file: &FileUse, state: &str, is_first: bool) ->
         Kept::Removed => " (removed)".to_owned(),
         Kept::Unnamed => format!("(inode {} without a name)", file.inode),
     };
-    let (state, name) = (format!("{state:<11}  "), context.name(&file.path));
+    let state = format!("{state:<11}  ");
+    let name = context.name(&file.path);
     context.print_bytes(&[state.as_bytes(), &name[..], remark.as_bytes(), &b"\n"[..]].concat())
 }
 

@@ -316,7 +316,8 @@ fn to_json(
     (id, pool, counts): &Listed,
 ) -> Value {
     let rules = Rules::of(pool);
-    let (redundancy, scheme) = (pool.redundancy, pool.redundancy.scheme());
+    let redundancy = pool.redundancy;
+    let scheme = pool.redundancy.scheme();
     json!({
         "pool": id,
         "name": pool.name,
@@ -357,7 +358,8 @@ fn to_text(
     ];
     let mut table = Table::new(&head, &[0, 3, 5, 6, 7]);
     for (id, pool, counts) in &status.pools {
-        let (redundancy, rules) = (pool.redundancy, Rules::of(pool));
+        let redundancy = pool.redundancy;
+        let rules = Rules::of(pool);
         table.row(vec![
             id.to_string(),
             if rules.is_closed {

@@ -173,10 +173,8 @@ fn print_placement(context: &Context, shard: ShardId, table: &ShardTable) -> Res
 }
 
 fn print_list(context: &Context, shards: &ShardTable) -> Result<()> {
-    let (mut table, mut all) = (
-        Table::new(&["shard", "metaservers", "state"], &[0]),
-        Vec::new(),
-    );
+    let mut table = Table::new(&["shard", "metaservers", "state"], &[0]);
+    let mut all = Vec::new();
     for (shard, info) in shards.with_pending() {
         let (state, detail) = match shards.get(shard) {
             None => ("starting", String::new()),

@@ -112,7 +112,9 @@ impl Change for NewPermissions {
                 &mode_text(attr.kind, attr.mode)[1..]
             )
         };
-        let (path, from, to) = (quoted(path), text(old), text(new));
+        let path = quoted(path);
+        let from = text(old);
+        let to = text(new);
         if from == to {
             (false, format!("mode of {path} retained as {to}"))
         } else {

@@ -91,7 +91,8 @@ impl OwnerFlags {
                     let attr = reference_attr(client, reference).await?;
                     (set.uid, set.gid) = ((!only_group).then_some(attr.uid), Some(attr.gid));
                 }
-                let (change, follow) = (NewOwner { set, owners }, !self.no_dereference);
+                let change = NewOwner { set, owners };
+                let follow = !self.no_dereference;
                 self.change
                     .apply(context, client, &paths, follow, &change)
                     .await
@@ -120,7 +121,9 @@ impl Change for NewOwner {
             }
         };
         let what = self.set.uid.map_or("group", |_| "ownership");
-        let (path, from, to) = (quoted(path), text(old), text(new));
+        let path = quoted(path);
+        let from = text(old);
+        let to = text(new);
         if from == to {
             (false, format!("{what} of {path} retained as {to}"))
         } else {

@@ -161,7 +161,10 @@ impl Policy {
 }
 
 async fn set(context: &Context, dir: &RemotePath, settings: &[Setting]) -> Result<()> {
-    let (mut undelete, mut placement, mut redundancy, mut after) = (None, None, None, None);
+    let mut undelete = None;
+    let mut placement = None;
+    let mut redundancy = None;
+    let mut after = None;
     for setting in settings {
         let (name, is_repeated) = match *setting {
             Setting::Undelete(seconds) => ("undelete", undelete.replace(seconds).is_some()),

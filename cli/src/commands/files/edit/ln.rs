@@ -183,7 +183,8 @@ impl Ln {
 
     /// Returns the operation that creates a link to `source` under the free name `there`.
     async fn creation(&self, client: &Client, source: &[u8], there: &Resolved) -> Result<Op> {
-        let (parent, name) = (there.parent.inode, there.name.clone());
+        let parent = there.parent.inode;
+        let name = there.name.clone();
         if self.symbolic {
             return Ok(Op::Symlink {
                 parent,

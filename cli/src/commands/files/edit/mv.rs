@@ -121,7 +121,8 @@ impl Mv {
             RenameMode::Replace
         };
         let is_hard_link = (there.attr.as_ref()).is_some_and(|old| old.inode == source.inode);
-        let (parent, name) = (here.parent.inode, here.name.clone());
+        let parent = here.parent.inode;
+        let name = here.name.clone();
         let op = if is_hard_link && mode == RenameMode::Replace {
             // A rename would do nothing. Unlink only while the other link exists, so that the file keeps one.
             Op::List {

@@ -199,7 +199,8 @@ impl Rm {
         let Some(top) = self.visit(context, client, &top, true, verbose).await? else {
             return Ok(());
         };
-        let (mut walk, mut failures) = (Walk::new(top), Failures::new(context.command));
+        let mut walk = Walk::new(top);
+        let mut failures = Failures::new(context.command);
         while let Some(step) = walk.next().await {
             let visited = match step {
                 Step::Entry(Err(error)) | Step::Leave(_, Err(error)) => Err(error.into()),
@@ -227,7 +228,8 @@ impl Rm {
         may_enter: bool,
         verbose: &Verbose,
     ) -> Result<Option<WalkDir>> {
-        let (path, kind) = (&entry.path, entry.attr.kind);
+        let path = &entry.path;
+        let kind = entry.attr.kind;
         // The size of a directory is the number of its entries.
         if kind != FileKind::Directory || client.lstat(path).await?.size == 0 {
             self.remove_one(context, client, path, kind, verbose)
@@ -251,7 +253,8 @@ fn check_ends_in_name(path: &RemotePath) -> Result<()> {
 
 /// Lists a tree with each directory after its contents.
 async fn contents_first(client: &Client, top: WalkEntry) -> Vec<(Vec<u8>, FileKind)> {
-    let (mut walk, mut contents) = (Walk::new(WalkDir::new(client, top)), Vec::new());
+    let mut walk = Walk::new(WalkDir::new(client, top));
+    let mut contents = Vec::new();
     while let Some(step) = walk.next().await {
         match step {
             Step::Entry(Ok(dir)) if dir.attr.kind == FileKind::Directory => {

@@ -37,7 +37,8 @@ impl Head {
         context
             .with_client(async |client| {
                 let paths = expand_at(client, &self.at, &paths).await?;
-                let (mut headers, mut index) = (Headers::new(self.headers, paths.len()), 0);
+                let mut headers = Headers::new(self.headers, paths.len());
+                let mut index = 0;
                 for_each(context, &paths, async |path| {
                     index += 1;
                     let client = self.at.client(client, path).await?;

@@ -69,7 +69,8 @@ impl Tail {
                     context,
                     headers: Headers::new(self.headers, paths.len()),
                 };
-                let (mut failures, mut followed) = (Failures::new(context.command), Vec::new());
+                let mut failures = Failures::new(context.command);
+                let mut followed = Vec::new();
                 for (index, path) in paths.iter().enumerate() {
                     let mut file = Followed {
                         index,

@@ -203,7 +203,8 @@ impl Drawing<'_> {
     }
 
     fn line(&mut self, entry: &WalkEntry, target: Option<&[u8]>, is_last: bool) -> Result<()> {
-        let (tree, out) = (self.tree, &mut self.out);
+        let tree = self.tree;
+        let out = &mut self.out;
         for was_last in self.open.iter().skip(1) {
             write!(out, "{}", if *was_last { "    " } else { "│   " })?;
         }

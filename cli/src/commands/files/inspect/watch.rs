@@ -209,7 +209,8 @@ async fn print(context: &Context, batch: &Batch, dir: &RemotePath) -> Result<()>
 
 /// Waits for a condition, and fails with a broken pipe if the reader of standard output ends first.
 async fn wait_for_reader(is_done: impl Fn() -> bool) -> Result<()> {
-    let (out, mut pause) = (stdout(), PIPE_CHECK_EVERY);
+    let out = stdout();
+    let mut pause = PIPE_CHECK_EVERY;
     loop {
         let mut polled = [PollFd::new(&out, PollFlags::empty())];
         let is_closed = rustix::event::poll(&mut polled, Some(&Timespec::default())) == Ok(1);

@@ -78,7 +78,8 @@ impl Mount {
     /// Mounts, and supervises the mount until it ends.
     pub(super) fn supervise(&self, context: &Context, launch: Launch) -> Result<()> {
         init_logging();
-        let (log, place) = (self.open_log()?, PathBuf::from(&launch.place));
+        let log = self.open_log()?;
+        let place = PathBuf::from(&launch.place);
         let started = Supervisor::mount(launch).context("cannot start the mount's process")?;
         let supervisor = started.map_err(Exit)?;
         match log {
@@ -229,7 +230,8 @@ impl Mount {
             source,
         } = self.plan(context)?;
         init_logging();
-        let (log, place) = (self.open_log()?, &self.mountpoint);
+        let log = self.open_log()?;
+        let place = &self.mountpoint;
         let detach = || log.map_or(Ok(()), |log| daemon::detach(log, false));
         if !worker.is_first() {
             detach()?;

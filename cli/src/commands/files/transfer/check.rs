@@ -71,10 +71,8 @@ impl Check {
             // The snapshot is that of the first path in the cluster.
             let live = At::default();
             let second_at = if first.is_local() { &self.at } else { &live };
-            let (first, second) = (
-                first.locate(client, &self.at).await?,
-                second.locate(other, second_at).await?,
-            );
+            let first = first.locate(client, &self.at).await?;
+            let second = second.locate(other, second_at).await?;
             let found = |event: CheckEvent<'_>| output.handle(event);
             Ok(quarry_client::check(&first, &second, &options, found).await?)
         });

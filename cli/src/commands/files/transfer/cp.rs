@@ -103,7 +103,8 @@ impl Cp {
             owners: self.preserve,
             replace: !self.no_clobber,
         };
-        let (mut started, mut unfinished) = (None, Unfinished::default());
+        let mut started = None;
+        let mut unfinished = Unfinished::default();
         let done = context
             .with_transfer_client(async |client| {
                 let from = expand_at(client, &self.at, &from).await?;
@@ -240,11 +241,9 @@ impl Cp {
         if !overwrite.allows(context, &attr, &there, &to).await? {
             return Ok(());
         }
-        let (keep, links, transfer) = (
-            self.keep(),
-            self.recursive || self.links,
-            &reporter.transfer,
-        );
+        let keep = self.keep();
+        let links = self.recursive || self.links;
+        let transfer = &reporter.transfer;
         quarry_client::copy_file(
             client,
             from.bytes(),
@@ -281,7 +280,9 @@ impl Cp {
                 return Ok(());
             }
         }
-        let (from, to, transfer) = (from.trimmed(), to.trimmed(), &reporter.transfer);
+        let from = from.trimmed();
+        let to = to.trimmed();
+        let transfer = &reporter.transfer;
         quarry_client::copy_tree(client, from, attr, to, self.keep(), transfer).await?;
         Ok(())
     }

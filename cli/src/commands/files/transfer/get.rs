@@ -71,7 +71,8 @@ impl Get {
         };
         let remote = RemotePath::parse_all(remote)?;
         destination(local)?;
-        let (mut started, mut unfinished) = (None, Unfinished::default());
+        let mut started = None;
+        let mut unfinished = Unfinished::default();
         let done = context
             .with_transfer_client(async |client| {
                 let remote = expand_at(client, &self.at, &remote).await?;
@@ -109,7 +110,8 @@ impl Get {
     ) -> Result<Vec<Job>> {
         let local = Path::new(typed);
         let shown = escaped(typed.as_bytes());
-        let (mut into, is_alone) = (local.is_dir(), remote.len() == 1);
+        let mut into = local.is_dir();
+        let is_alone = remote.len() == 1;
         let wants_directory = typed.as_bytes().ends_with(b"/");
         if !into && remote.len() > 1 {
             return Err(UsageError::new(format!(
@@ -118,7 +120,8 @@ impl Get {
             .into());
         }
         let mut jobs: Vec<Job> = Vec::new();
-        let (mut sources, mut targets) = (HashSet::new(), HashMap::new());
+        let mut sources = HashSet::new();
+        let mut targets = HashMap::new();
         let recursive = self.flags.is_recursive();
         for path in remote {
             // Patterns may overlap.
@@ -188,7 +191,9 @@ impl Get {
         let start = |job: Job| {
             let transfer = reporter.transfer.clone();
             async move {
-                let (client, from, to) = (&job.client, job.remote.bytes(), &job.local);
+                let client = &job.client;
+                let from = job.remote.bytes();
+                let to = &job.local;
                 let done = if job.is_tree {
                     Box::pin(get_tree(client, from, to, &transfer))
                         .await

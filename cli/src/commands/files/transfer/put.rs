@@ -85,7 +85,8 @@ impl Put {
         // Check the local sources before sending anything.
         let local = local.iter().map(|name| self.examine(name));
         let local = local.collect::<Result<Vec<_>>>()?;
-        let (mut started, mut unfinished) = (None, Unfinished::default());
+        let mut started = None;
+        let mut unfinished = Unfinished::default();
         let done = context
             .with_transfer_client(async |client| {
                 let jobs = plan(client, local, &remote, &mut unfinished).await?;
@@ -129,9 +130,11 @@ impl Put {
 
     async fn transfer(&self, client: &Client, jobs: Vec<Job>, reporter: &TransferReporter) {
         let start = |job: Job| {
-            let (client, transfer) = (client.clone(), reporter.transfer.clone());
+            let client = client.clone();
+            let transfer = reporter.transfer.clone();
             async move {
-                let (from, to) = (&job.local, job.remote.bytes());
+                let from = &job.local;
+                let to = job.remote.bytes();
                 let done = match job.kind {
                     Kind::File => put_file(&client, from, to, &transfer).await.map(drop),
                     Kind::Stream => Box::pin(stream(&client, from, to, &transfer)).await,

@@ -164,7 +164,8 @@ impl Sync {
                 owners,
                 replace: true,
             };
-            let (display, command) = (display.clone(), context.command);
+            let display = display.clone();
+            let command = context.command;
             let mut transfer = Transfer::new(tree_options, progress)
                 .with_listener(move |event| display.above(|| report_event(command, event)));
             transfer = transfer.with_rate_limit(self.bwlimit.unwrap_or(0));
@@ -275,7 +276,8 @@ async fn may_set_owners(client: &Client, target: &Operand) -> Result<bool> {
     if target.is_local() {
         return Ok(rustix::process::geteuid().is_root());
     }
-    let (accounts, identity) = (client.accounts().await?, client.file().identity()?);
+    let accounts = client.accounts().await?;
+    let identity = client.file().identity()?;
     Ok(accounts
         .user(identity.name().id())
         .is_some_and(|user| user.admin))

@@ -155,7 +155,8 @@ fn report(context: &Context, verb: &str, path: &RemotePath, attr: &Attr) -> Resu
     if context.json {
         return context.print_json(&json_of(path.bytes(), attr));
     }
-    let (path, size) = (path.shown(), human(attr.size));
+    let path = path.shown();
+    let size = human(attr.size);
     context.print(&format!("{verb} {path} ({size}).\n"))
 }
 
@@ -179,7 +180,8 @@ fn snapshot_path(volume: &RemotePath, name: &[u8]) -> Result<RemotePath> {
 async fn resize(client: &Client, path: &RemotePath, size: NewSize, shrink: bool) -> Result<Attr> {
     let volume = client.open_volume(path.bytes(), VolumeAccess::Write);
     let volume = volume.await?;
-    let (old, new) = (volume.size(), size.of(volume.size()));
+    let old = volume.size();
+    let new = size.of(volume.size());
     if new < old && !shrink {
         volume.close().await?;
         bail!(

@@ -84,7 +84,8 @@ impl Drill {
         let drilled = target.open(context, &self.password, work).await;
         shown.clear();
         let (chosen, drilled, recorded) = drilled?;
-        let (id, path) = (&chosen.id, &chosen.manifest.path);
+        let id = &chosen.id;
+        let path = &chosen.manifest.path;
         for warning in chosen.manifest.warnings() {
             note!("quarry: backup: warning: {warning}");
         }

@@ -56,9 +56,11 @@ impl Find {
     /// # Errors
     /// Repository errors; [`crate::error::Reported`] if a part of a backup cannot be read.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let (target, filter) = (Target::parse(&self.target), self.filter()?);
+        let target = Target::parse(&self.target);
+        let filter = self.filter()?;
         let mut failures = Failures::new(context.command);
-        let (mut list, mut table) = (JsonList::new(context.json), None);
+        let mut list = JsonList::new(context.json);
+        let mut table = None;
         let work = async |repository: Arc<Repository>| {
             let backups = backups(&target, &repository, &mut failures).await?;
             let blobs = Arc::new(Blobs::load(&repository).await?);
@@ -140,7 +142,8 @@ async fn search(
         let mut search = Search::new(blobs, filter, series.iter().map(|(_, one)| &one.root));
         while let Some(searched) = search.next().await? {
             for (run, error) in searched.unreadable {
-                let (first, last) = (&series[run.start].0, &series[run.end - 1].0);
+                let first = &series[run.start].0;
+                let last = &series[run.end - 1].0;
                 let path = escaped(&searched.path);
                 failures.report(&anyhow!(
                     "cannot search {path} in backups {first} to {last}: {error}"

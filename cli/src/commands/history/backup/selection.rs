@@ -20,7 +20,10 @@ pub async fn print(context: &Context, client: &Client, dir: &[u8], filter: &Filt
     let top_len = join(dir, b"").len();
     let mut walk = Walk::new(WalkDir::new(client, top));
     let mut failures = Failures::new(context.command);
-    let (mut files, mut directories, mut bytes, mut excluded) = (0, 0, 0u64, Vec::new());
+    let mut files = 0;
+    let mut directories = 0;
+    let mut bytes = 0u64;
+    let mut excluded = Vec::new();
     while let Some(step) = walk.next().await {
         let entry = match step {
             Step::Entry(Ok(entry)) => entry,
@@ -35,7 +38,8 @@ pub async fn print(context: &Context, client: &Client, dir: &[u8], filter: &Filt
                 continue;
             }
         };
-        let (path, kind) = (&entry.path[top_len - 1..], entry.attr.kind);
+        let path = &entry.path[top_len - 1..];
+        let kind = entry.attr.kind;
         let is_directory = kind == FileKind::Directory;
         if filter.excludes(&path[1..], is_directory) {
             if context.json {

@@ -161,7 +161,8 @@ impl Run {
         let transfer = Transfer::new(TreeOptions::default(), progress)
             .with_listener(move |event| shown.above(|| report_event("mirror", event)))
             .with_rate_limit(self.bwlimit.unwrap_or(0));
-        let (transfer, keep) = (Arc::new(transfer), self.keep.map(usize::from));
+        let transfer = Arc::new(transfer);
+        let keep = self.keep.map(usize::from);
         let snapshot = match self.every {
             Some(_) => runner.serve(source, target, &transfer),
             None => runner.run_once(source, target, &transfer, keep, self.max_lag),

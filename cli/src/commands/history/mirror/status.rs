@@ -50,10 +50,12 @@ pub async fn print(context: &Context, client: &Client, dir: Option<RemotePath>) 
         ],
         &[3, 4],
     );
-    let (mut listed, mut notes) = (Vec::new(), String::new());
+    let mut listed = Vec::new();
+    let mut notes = String::new();
     for mirror in &all {
         let (snapshot, bytes) = snapshots(client, mirror).await.unzip();
-        let (path, mut json) = (escaped(&mirror.here.path), mirrors::json(mirror, now));
+        let path = escaped(&mirror.here.path);
+        let mut json = mirrors::json(mirror, now);
         (json["snapshot"], json["snapshot_bytes"]) = (snapshot.into(), bytes.into());
         let needs_repair = mirror.target.is_some()
             && mirror::complete_snapshots(client, mirror.here.dir, mirror.id())

@@ -76,7 +76,8 @@ impl Restore {
         let mut started = None;
         let restore = async |client: &Client| {
             let located = Box::pin(locate(client, &dir, &from, &snapshot)).await?;
-            let (then, snapshot) = (located.view(client), &located.snapshot);
+            let then = located.view(client);
+            let snapshot = &located.snapshot;
             let source = format!(
                 "snapshot '{}' of {}, taken at {}",
                 escaped(&snapshot.name),

@@ -131,7 +131,8 @@ impl Report<'_> {
 
     /// The summary of a purge.
     pub fn purged(&self) -> String {
-        let (entries, size) = (counted(self.done, "entry", "entries"), human(self.bytes));
+        let entries = counted(self.done, "entry", "entries");
+        let size = human(self.bytes);
         match (self.verbosity.dry_run, self.bytes) {
             (true, _) => format!("would purge {entries} ({size})"),
             (false, 0) => format!("purged {entries} ({size})"),

@@ -118,7 +118,8 @@ impl Deploy {
     /// # Errors
     /// A file is invalid, a machine fails, or the cluster does not become ready.
     pub fn run(self, context: &Context) -> Result<()> {
-        let (mut all, added) = (read_servers(&self.dir)?, self.additions.servers()?);
+        let mut all = read_servers(&self.dir)?;
+        let added = self.additions.servers()?;
         let client_path = std::path::absolute(self.dir.join("client.toml"))?;
         let client_file = ClientFile::load(&client_path)?;
         if let Some(package) = &self.package {
@@ -173,7 +174,8 @@ impl Deploy {
         if context.json {
             let mut objects = Vec::new();
             for Server { host, files, .. } in &servers {
-                let (role, id) = (files.name.role.as_str(), files.name.server_id()?);
+                let role = files.name.role.as_str();
+                let id = files.name.server_id()?;
                 objects.push(json!({ "role": role, "id": id, "host": host }));
             }
             let fields = json!({ "cluster": client_file.cluster.to_string(), "servers": objects });

@@ -51,7 +51,8 @@ impl Install {
         );
         let mut plans: Vec<Plan<'_>> = Vec::new();
         for server in &servers {
-            let (role, service) = (server.name.role, server.service());
+            let role = server.name.role;
+            let service = server.service();
             ensure!(
                 plans.iter().all(|plan| plan.server.name.role != role),
                 "a machine can run only one {role} as a service: give each {role} its own machine"
@@ -65,9 +66,11 @@ impl Install {
             plans.push(Plan::new(server, Path::new(STATE), owner)?);
         }
         plans.iter().try_for_each(Plan::apply)?;
-        let (mut text, mut objects) = (String::new(), Vec::new());
+        let mut text = String::new();
+        let mut objects = Vec::new();
         for plan in &plans {
-            let (server, service) = (plan.server, plan.server.service());
+            let server = plan.server;
+            let service = plan.server.service();
             start(&service)?;
             let config = plan.config().display().to_string();
             text += &format!(
@@ -181,10 +184,8 @@ impl<'a> Plan<'a> {
         let shown = self.home.display();
         for entry in fs::read_dir(&self.home).with_context(|| format!("cannot list {shown}"))? {
             let entry = entry?;
-            let (path, name) = (
-                entry.path(),
-                entry.file_name().to_string_lossy().into_owned(),
-            );
+            let path = entry.path();
+            let name = entry.file_name().to_string_lossy().into_owned();
             let texts = &self.server.texts;
             let is_expected = match texts.get(&name) {
                 Some(text) => fs::read_to_string(&path).is_ok_and(|present| present == *text),

@@ -67,10 +67,8 @@ impl ServerFiles {
         let mut texts = Texts::new();
         for entry in std::fs::read_dir(dir).with_context(|| format!("cannot list {shown}"))? {
             let entry = entry?;
-            let (path, name) = (
-                entry.path(),
-                entry.file_name().to_string_lossy().into_owned(),
-            );
+            let path = entry.path();
+            let name = entry.file_name().to_string_lossy().into_owned();
             if path.is_dir() {
                 bail!(
                     "{shown} contains the directory {name}: expected the files of one server that has not run yet"

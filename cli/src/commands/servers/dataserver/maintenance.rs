@@ -40,7 +40,8 @@ impl Maintenance {
     /// # Errors
     /// The cluster refuses it.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let (server, seconds) = (self.server, self.length.unwrap_or(0));
+        let server = self.server;
+        let seconds = self.length.unwrap_or(0);
         let set = async |client: &Client| {
             let list = client.set_maintenance(server, seconds, self.force).await?;
             if seconds > 0

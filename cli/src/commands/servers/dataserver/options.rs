@@ -29,7 +29,8 @@ struct DiskKeys {
 
 /// Decodes a configuration into its two parts.
 pub(super) fn decode(file: &ConfigFile) -> Result<(DataserverConfig, Keys)> {
-    let (keys, mut rest) = (file.decode::<Keys>()?, file.clone());
+    let keys = file.decode::<Keys>()?;
+    let mut rest = file.clone();
     for key in KEYS {
         rest.take(key);
     }

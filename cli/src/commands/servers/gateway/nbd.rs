@@ -70,7 +70,8 @@ impl Nbd {
         let has_tls = config.tls.is_some();
         let start = async move |client: Client| -> quarry_common::Result<Running> {
             let server = Server::start(client, config).await?;
-            let (url, listen) = (url(server.address(), has_tls), server.address().to_string());
+            let url = url(server.address(), has_tls);
+            let listen = server.address().to_string();
             Ok(Running {
                 json: json!({ "ready": true, "url": url, "listen": listen }),
                 url,

@@ -93,7 +93,8 @@ impl S3 {
         let config = self.config()?;
         let start = async move |client: Client| -> quarry_common::Result<Running> {
             let server = Server::start(client, config).await?;
-            let (url, listen) = (server.url(), server.local_address().to_string());
+            let url = server.url();
+            let listen = server.local_address().to_string();
             Ok(Running {
                 json: json!({ "ready": true, "url": url, "listen": listen }),
                 url,

@@ -46,7 +46,8 @@ pub fn text(report: &Reconciliation) -> String {
             .now_at
             .as_ref()
             .map(|path| format!(" {}", escaped(path)));
-        let (path, (_, what)) = (escaped(&repair.path), words(repair.kind));
+        let path = escaped(&repair.path);
+        let (_, what) = words(repair.kind);
         text.push_str(&format!("  {path}: {what}{}\n", now_at.unwrap_or_default()));
     }
     let unlisted = report.repairs.saturating_sub(report.listed.len() as u64);

@@ -171,7 +171,8 @@ impl Outcome {
 
     /// The totals, and each disk.
     pub fn json(&self) -> Value {
-        let ((bad, lost), problems) = (self.remaining(), self.problems());
+        let (bad, lost) = self.remaining();
+        let problems = self.problems();
         let disks = self.status.disks.iter();
         json!({
             "ok": problems.is_empty(),

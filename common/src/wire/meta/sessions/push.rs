@@ -253,7 +253,8 @@ pub fn shown_by_op<'a>(op: &'a Op, reply: &'a OpReply) -> Vec<Shown<'a>> {
             },
             OpReply::Nothing,
         ) => {
-            let (from, to) = ((*from, &from_name[..]), (*to, &to_name[..]));
+            let from = (*from, &from_name[..]);
+            let to = (*to, &to_name[..]);
             let there = Shown::Moved { from, to };
             match mode {
                 RenameMode::Exchange => vec![there, Shown::Moved { from: to, to: from }],

@@ -44,7 +44,8 @@ pub fn verify(
         cuts: cuts.clone(),
         blocks: blocks.clone(),
     };
-    let (footer, at) = (footer.encode(), layout::data_end(cuts, *len));
+    let footer = footer.encode();
+    let at = layout::data_end(cuts, *len);
     if file.get(at, footer.len())? != footer || file.file_len() != at + footer.len() as u64 {
         return Err(bad(name, "has a damaged footer".into()));
     }

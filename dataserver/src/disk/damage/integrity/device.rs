@@ -46,7 +46,8 @@ impl<'a> DeviceReader<'a> {
         direct_io: bool,
         what: String,
     ) -> Result<Window<'_>> {
-        let (mut options, resumed_at) = (OpenOptions::new(), Instant::now());
+        let mut options = OpenOptions::new();
+        let resumed_at = Instant::now();
         // Without inline encryption, fscrypt accepts direct IO but reads through the page cache.
         let direct_io = direct_io && !encryption::uses_fscrypt(path);
         if direct_io {

@@ -94,7 +94,9 @@ impl Disk {
                 && header.encode() == front
         });
         let header = header.ok_or_else(|| bad(label(segment), "has a damaged header".into()))?;
-        let (mut at, mut live, mut chunks) = (BATCHES_AT, 0, 0);
+        let mut at = BATCHES_AT;
+        let mut live = 0;
+        let mut chunks = 0;
         while at + RecordHead::LEN as u64 <= state.read_until {
             let bytes = file.get(at, RecordHead::LEN)?;
             let Some(head) = RecordHead::decode(bytes, header.nonce, at) else {
@@ -102,7 +104,10 @@ impl Disk {
                 at = sector_end(at + 1);
                 continue;
             };
-            let (pool, chunk, len, crc) = (head.pool, head.chunk, head.len, head.crc);
+            let pool = head.pool;
+            let chunk = head.chunk;
+            let len = head.len;
+            let crc = head.crc;
             let here = Entry::Small {
                 len,
                 crc,
@@ -132,10 +137,8 @@ impl Disk {
     /// It is not paced: the records are at risk, and the work is that of one compaction.
     fn salvage(&self, segment: SegmentId, findings: &mut Findings) -> Result<bool> {
         let shared = &self.0.shared;
-        let (path, records) = (
-            shared.segment_path(segment),
-            shared.index.records_in(segment)?,
-        );
+        let path = shared.segment_path(segment);
+        let records = shared.index.records_in(segment)?;
         // A full disk cannot move records, but still finds the bad ones.
         let has_room = match shared.check_collect_space(shared.index.live_in(segment)) {
             Err(error) if error.code == Code::DiskFull => false,
@@ -144,7 +147,8 @@ impl Disk {
         let mut reader = DeviceReader::unpaced();
         let mut file = reader.open(&path, shared.direct_io, label(segment));
         let mut failed_until = 0;
-        let (mut moves, mut goes_on) = (Vec::new(), false);
+        let mut moves = Vec::new();
+        let mut goes_on = false;
         for (name, entry) in records {
             let Entry::Small { len, crc, at, .. } = entry else {
                 continue;

@@ -97,7 +97,8 @@ impl BulkWrites {
         write: impl Fn(Range<usize>) -> Result<()>,
         sync: impl Fn() -> Result<()>,
     ) -> Result<()> {
-        let (mut at, deadline) = (0, Instant::now() + WAIT_MAX);
+        let mut at = 0;
+        let deadline = Instant::now() + WAIT_MAX;
         while at < len {
             let Some(admitted) = self.queue.admit(len - at, deadline) else {
                 return write(at..len);

@@ -81,7 +81,9 @@ fn api() -> Result<&'static Api> {
 
 /// Calls a function that may fill a buffer. Returns both statuses and the contents.
 fn invoke(api: &Api, function: impl FnOnce(&mut u32, &mut Buffer) -> u32) -> (u32, u32, Vec<u8>) {
-    let (mut minor, mut out, mut bytes) = (0, Buffer(0, null()), Vec::new());
+    let mut minor = 0;
+    let mut out = Buffer(0, null());
+    let mut bytes = Vec::new();
     let major = function(&mut minor, &mut out);
     if !out.1.is_null() {
         // SAFETY: The library has allocated the buffer with this length, and it is released once.
@@ -135,7 +137,8 @@ handle!(Context, gss_delete_sec_context, null_mut());
 
 impl Name {
     fn parse(principal: &str) -> Result<Name> {
-        let (mut name, text) = (Name(null_mut()), buffer(principal.as_bytes()));
+        let mut name = Name(null_mut());
+        let text = buffer(principal.as_bytes());
         // SAFETY: The text outlives the call.
         call(|api, minor, _| unsafe {
             (api.gss_import_name)(minor, &text, &oid(PRINCIPAL_NAME), &mut name.0)
@@ -148,10 +151,8 @@ impl Credentials {
     /// The keys of one principal in a keytab, or of all.
     pub fn acquire(keytab: &CStr, principal: Option<&str>) -> Result<Credentials> {
         let name = principal.map_or(Ok(Name(null_mut())), Name::parse)?;
-        let (mut credentials, entry) = (
-            Credentials(null_mut()),
-            [c"keytab".as_ptr(), keytab.as_ptr()],
-        );
+        let mut credentials = Credentials(null_mut());
+        let entry = [c"keytab".as_ptr(), keytab.as_ptr()];
         // SAFETY: The store's strings outlive the call, and the null arguments are optional.
         call(|api, minor, _| unsafe {
             (api.gss_acquire_cred_from)(
@@ -171,8 +172,9 @@ impl Credentials {
 
     /// Verifies a Kerberos ticket, alone or in SPNEGO. Also returns the client's principal, and the reply for it.
     pub fn accept(&self, token: &[u8]) -> Result<(Context, String, Vec<u8>)> {
-        let (mut context, mut client, mut mechanism) =
-            (Context(null_mut()), Name(null_mut()), null());
+        let mut context = Context(null_mut());
+        let mut client = Name(null_mut());
+        let mut mechanism = null();
         // SAFETY: The credentials are valid, the token outlives the call, and the null arguments are optional.
         let reply = call(|api, minor, out| unsafe {
             (api.gss_accept_sec_context)(
@@ -230,7 +232,8 @@ impl Context {
 
     pub fn unwrap(&mut self, wrapped: &[u8], must_be_encrypted: bool) -> Result<Vec<u8>> {
         // The library may rotate the token in place.
-        let (mut copy, mut encrypted) = (wrapped.to_vec(), 0);
+        let mut copy = wrapped.to_vec();
+        let mut encrypted = 0;
         let token = Buffer(copy.len(), copy.as_mut_ptr());
         // SAFETY: The context is established, and the copy outlives the call.
         let message = call(|api, minor, out| unsafe {

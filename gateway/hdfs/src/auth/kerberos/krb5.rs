@@ -80,7 +80,8 @@ impl Settings {
     pub fn read() -> Result<Settings> {
         static API: LazyLock<Result<Api>> =
             LazyLock::new(|| load().map_err(|error| error.to_string()));
-        let (api, mut context) = (API.as_ref().map_err(String::clone)?, null_mut());
+        let api = API.as_ref().map_err(String::clone)?;
+        let mut context = null_mut();
         // SAFETY: The argument is a reference.
         let code = unsafe { (api.krb5_init_context)(&mut context) };
         let settings = Settings { api, context };
@@ -120,7 +121,9 @@ impl Settings {
             .map(|name| name.as_ptr())
             .chain([null()])
             .collect();
-        let (mut profile, mut list, mut values) = (null_mut(), null(), Vec::new());
+        let mut profile = null_mut();
+        let mut list = null();
+        let mut values = Vec::new();
         // SAFETY: The context is valid, both lists end with null, and each result is released once.
         unsafe {
             self.check((self.api.krb5_get_profile)(self.context, &mut profile))?;
@@ -141,8 +144,10 @@ impl Settings {
     /// Applies the plugins, and then `auth_to_local_names` and `auth_to_local` of `realm`, which becomes the default.
     pub fn map(&mut self, realm: &str, principal: &str) -> Result<Mapped> {
         let (realm, principal) = (c_string(realm)?, c_string(principal)?);
-        let (api, context) = (self.api, self.context);
-        let (mut parsed, mut name) = (null_mut(), [0; 1_024]);
+        let api = self.api;
+        let context = self.context;
+        let mut parsed = null_mut();
+        let mut name = [0; 1_024];
         // SAFETY: The context and the strings are valid, and the name ends with a NUL within its length.
         unsafe {
             self.check((api.krb5_set_default_realm)(context, realm.as_ptr()))?;

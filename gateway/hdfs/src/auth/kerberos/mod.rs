@@ -77,7 +77,8 @@ impl Acceptor {
         self: &Arc<Self>,
         work: impl FnOnce(&Acceptor) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (_permit, acceptor) = (self.calls.acquire().await, Arc::clone(self));
+        let _permit = self.calls.acquire().await;
+        let acceptor = Arc::clone(self);
         tokio::task::spawn_blocking(move || work(&acceptor))
             .await
             .map_err(failed)?

@@ -8,7 +8,8 @@ pub(super) struct Regex(Box<libc::regex_t>);
 
 /// Returns the first construct that has a meaning in Java, and another one or none in POSIX.
 fn java_construct(pattern: &str) -> Option<String> {
-    let (mut chars, mut in_brackets) = (pattern.chars(), false);
+    let mut chars = pattern.chars();
+    let mut in_brackets = false;
     while let Some(first) = chars.next() {
         let rest = chars.as_str();
         let second = rest.chars().next()?;

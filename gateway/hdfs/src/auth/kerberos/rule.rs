@@ -48,7 +48,8 @@ fn expand(format: &str, parts: &[&str]) -> Option<String> {
 impl<'a> Substitution<'a> {
     fn parse(rest: &mut &'a str) -> Result<Substitution<'a>> {
         let pattern = Regex::new(take_until(rest, '/')?)?;
-        let (text, is_global) = (take_until(rest, '/')?, skip(rest, "g"));
+        let text = take_until(rest, '/')?;
+        let is_global = skip(rest, "g");
         if text.contains('\\') || text.trim_end_matches('$').contains('$') {
             return Err("a replacement cannot refer to groups: use several s/REGEX/TEXT/".into());
         }
@@ -64,7 +65,8 @@ impl<'a> Substitution<'a> {
     }
 
     fn apply(&self, name: &[u8]) -> Vec<u8> {
-        let (mut replaced, mut at) = (Vec::new(), 0);
+        let mut replaced = Vec::new();
+        let mut at = 0;
         while let Some(found) = self.pattern.find(name, at) {
             replaced.extend(&name[at..found.start]);
             replaced.extend(self.text.as_bytes());
@@ -82,7 +84,9 @@ impl<'a> Rule<'a> {
     /// Refuses a rule that would not do what it says.
     pub fn parse(text: &'a str) -> Result<Rule<'a>> {
         let rest = &mut text.strip_prefix("RULE:").ok_or(SYNTAX)?;
-        let (mut selection, mut filter, mut substitutions) = (None, None, Vec::new());
+        let mut selection = None;
+        let mut filter = None;
+        let mut substitutions = Vec::new();
         if skip(rest, "[") {
             let count = take_until(rest, ':')?.trim_start().parse::<u8>();
             let count = usize::from(count.map_err(|_| SYNTAX)?);

@@ -201,7 +201,8 @@ impl Nodes {
         holders.sort_by_key(is_remote);
 
         let mut unused = self.ranked();
-        let (mut nodes, mut without_gateway) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut without_gateway = Vec::new();
         for holder in &holders {
             match unused.iter().position(|peer| peer.host == holder.host) {
                 Some(at) => nodes.push(datanode_info(unused.remove(at))),

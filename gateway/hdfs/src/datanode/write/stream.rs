@@ -200,7 +200,8 @@ impl Stream {
         heartbeat: &Notify,
         mut handover: Handover<'_>,
     ) -> Result<()> {
-        let (mut oldest, mut is_idle) = (None, true);
+        let mut oldest = None;
+        let mut is_idle = true;
         loop {
             let seqnos = tokio::select! {
                 biased;

@@ -91,7 +91,8 @@ impl Parser {
 
     /// Reads up to the contents of the file. Returns the fields before it, and its name without any directory.
     pub async fn fields(&mut self) -> S3Result<(Fields, String)> {
-        let (mut fields, delimiter) = (Fields::new(), self.delimiter.clone());
+        let mut fields = Fields::new();
+        let delimiter = self.delimiter.clone();
         self.text_until(&delimiter).await?;
         loop {
             let head = self.text_until(b"\r\n\r\n").await?;

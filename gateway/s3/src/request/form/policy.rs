@@ -56,7 +56,8 @@ impl Policy {
 
     /// Checks the fields, which include the bucket, and returns the allowed lengths of the file.
     pub fn check(&self, fields: &Fields) -> S3Result<RangeInclusive<u64>> {
-        let (mut lengths, mut covered) = (0..=u64::MAX, BTreeSet::new());
+        let mut lengths = 0..=u64::MAX;
+        let mut covered = BTreeSet::new();
         for condition in &self.conditions {
             let unknown = || invalid(format_args!("cannot understand the condition {condition}"));
             let tests: Vec<[String; 3]> = match condition {

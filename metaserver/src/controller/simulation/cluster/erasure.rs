@@ -100,7 +100,8 @@ impl Coded {
     }
 
     fn check(&self, pg: usize) {
-        let (row, map) = (&self.rows()[pg], &self.cluster.map);
+        let row = &self.rows()[pg];
+        let map = &self.cluster.map;
         let hosts = row.chain().map(|disk| &map.disk(disk).unwrap().1.host);
         let hosts = hosts.collect::<BTreeSet<_>>().len();
         assert_eq!(hosts, self.scheme.fragments(), "group {pg}: {row:?}");
@@ -120,9 +121,11 @@ impl Coded {
 
     /// Each backfill finishes with this probability, and leftovers are deleted. Returns whether any was running.
     fn work(&mut self, probability: f64) -> bool {
-        let (mut reports, mut is_busy) = (Vec::new(), false);
+        let mut reports = Vec::new();
+        let mut is_busy = false;
         for (at, row) in self.rows().to_vec().into_iter().enumerate() {
-            let (pg, available) = (PgId(at as u32), self.available(at));
+            let pg = PgId(at as u32);
+            let available = self.available(at);
             for (index, disk) in row.chain().enumerate() {
                 let can_copy = available.contains(&index);
                 let can_fill =
@@ -182,7 +185,8 @@ impl Coded {
 #[test]
 fn a_rebuild_starts_at_a_margin_of_one_and_returning_disks_take_their_own_positions() {
     let mut coded = Coded::new(1, "3+3", (8, 1), &[4]);
-    let (before, failing) = (coded.members(), [DiskId(1), DiskId(2)]);
+    let before = coded.members();
+    let failing = [DiskId(1), DiskId(2)];
     coded.cluster.down.insert(failing[0]);
     coded.control();
     assert_eq!(coded.members(), before, "five fragments are left");
@@ -221,7 +225,8 @@ fn a_disk_takes_its_position_back_even_if_nothing_can_be_rebuilt() {
 
 #[test]
 fn a_disk_that_is_out_is_rebuilt_in_its_position() {
-    let (mut coded, dead) = (Coded::new(2, "3+3", (8, 1), &[4]), DiskId(3));
+    let mut coded = Coded::new(2, "3+3", (8, 1), &[4]);
+    let dead = DiskId(3);
     let groups = coded.members().concat();
     let groups = groups.iter().filter(|disk| **disk == dead).count();
     coded.cluster.down.insert(dead);
@@ -233,7 +238,8 @@ fn a_disk_that_is_out_is_rebuilt_in_its_position() {
 
 #[test]
 fn draining_a_disk_that_is_down_starts_the_rebuild_at_once() {
-    let (mut coded, dead) = (Coded::new(6, "3+3", (8, 1), &[4]), DiskId(3));
+    let mut coded = Coded::new(6, "3+3", (8, 1), &[4]);
+    let dead = DiskId(3);
     coded.cluster.down.insert(dead);
     coded.control();
     assert!(coded.members().concat().contains(&dead));
@@ -247,7 +253,8 @@ fn draining_a_disk_that_is_down_starts_the_rebuild_at_once() {
 #[test]
 fn without_a_spare_host_members_stay_and_never_share_one() {
     let mut coded = Coded::new(3, "2+2", (4, 1), &[4, 4]);
-    let (before, host) = (coded.members(), [DiskId(1), DiskId(2)]);
+    let before = coded.members();
+    let host = [DiskId(1), DiskId(2)];
     coded.cluster.down.extend(host);
     for disk in host {
         coded.cluster.set_state(disk, DiskState::Out);

@@ -175,7 +175,8 @@ impl Cluster {
     }
 
     fn remove(&mut self, disk: DiskId) {
-        let (device, clock) = (Device::Disk(disk), Nanos(0));
+        let device = Device::Disk(disk);
+        let clock = Nanos(0);
         self.retire(Step::Remove { device, clock });
         self.down.remove(&disk);
         for disks in &mut self.data {
@@ -273,7 +274,8 @@ impl Cluster {
 
     /// Each backfill finishes with this probability, and surplus replicas are deleted. Returns whether any was running.
     fn work(&mut self, probability: f64) -> bool {
-        let (mut reports, mut is_busy) = (Vec::new(), false);
+        let mut reports = Vec::new();
+        let mut is_busy = false;
         let rows = &self.map.rows[&POOL];
         for ((pg, row), data) in (0..).map(PgId).zip(rows).zip(&mut self.data) {
             for member in row.members.iter().flatten() {

@@ -33,7 +33,8 @@ impl ClusterService {
             )
         }));
         warnings.truncate(WARNINGS_MAX);
-        let (last, now) = (self.last_version()?.time(), self.clock.now());
+        let last = self.last_version()?.time();
+        let now = self.clock.now();
         warnings.extend(versions_ahead(last, now, servers.level));
         Ok(warnings)
     }

@@ -10,7 +10,8 @@ use quarry_metaserver_state::cluster::accounts;
 
 impl ClusterService {
     pub(in crate::serve::cluster) fn encryption(&self) -> Result<EncryptionStatus> {
-        let (map, members) = (self.map(), self.consensus.members());
+        let map = self.map();
+        let members = self.consensus.members();
         let metaservers = members
             .iter()
             .map(|member| (ServerRole::Metaserver, member.id));

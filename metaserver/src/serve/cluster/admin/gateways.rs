@@ -97,7 +97,8 @@ impl Gateways {
         if self.turns.len() >= GATEWAYS_MAX {
             self.turns.clear();
         }
-        let (holder, until) = (turn.holder, now + millis(turn.lease_ms));
+        let holder = turn.holder;
+        let until = now + millis(turn.lease_ms);
         self.turns.insert(
             key,
             LatestTurn {

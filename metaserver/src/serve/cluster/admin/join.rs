@@ -51,7 +51,8 @@ impl ClusterService {
             NewServer::Dataserver => (ServerRole::Dataserver, None),
             NewServer::Metaserver(address) => (ServerRole::Metaserver, Some(address)),
         };
-        let (token, now) = (peer.name.id(), SystemTime::now());
+        let token = peer.name.id();
+        let now = SystemTime::now();
         JoinToken::check(peer.connection.peer_credential(), role.into(), now)?;
         let build = peer.connection.peer_build();
         build.check_level(format_args!("the new {role}"), self.level()?)?;

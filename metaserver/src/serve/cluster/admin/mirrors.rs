@@ -14,7 +14,8 @@ impl ClusterService {
         peer.user()?;
         self.consensus.read_barrier().await?;
         self.require(Feature::Mirrors, "a mirror")?;
-        let (now, mut all) = (self.clock.now(), mirrors::all(&*self.kv)?);
+        let now = self.clock.now();
+        let mut all = mirrors::all(&*self.kv)?;
         if self.check_admin(peer).is_err() {
             all.iter_mut().for_each(|mirror| mirror.error = None);
         }

@@ -160,7 +160,8 @@ impl ClusterService {
     }
 
     async fn convert_status(&self) -> Result<ConvertStatus> {
-        let (record, map) = (policies::policies(&*self.kv)?, self.map());
+        let record = policies::policies(&*self.kv)?;
+        let map = self.map();
         let mut status = ConvertStatus {
             pace_percent: record.pace_percent,
             policies: record.listed(),

@@ -76,7 +76,8 @@ impl ClusterService {
     }
 
     pub(in crate::serve) fn device_classes(&self) -> Result<Classes> {
-        let (mut classes, map) = (pool_changes::record(&*self.kv)?.classes, self.map());
+        let mut classes = pool_changes::record(&*self.kv)?.classes;
+        let map = self.map();
         classes
             .disks
             .retain(|disk, _| map.topology.disks.contains_key(disk));
@@ -97,7 +98,8 @@ impl ClusterService {
             scheme: new.scheme,
             pg_count: 1,
         };
-        let (pool, classes) = (create.pool(), self.device_classes()?);
+        let pool = create.pool();
+        let classes = self.device_classes()?;
         let disks = class.map(|class| classes.disks_of(&class));
         let rules = Rules {
             disks: disks.as_deref(),
@@ -132,7 +134,8 @@ impl ClusterService {
         server: ServerId,
         disks: &[(DiskId, Option<String>)],
     ) -> Result<()> {
-        let (map, known) = (self.map(), self.device_classes()?);
+        let map = self.map();
+        let known = self.device_classes()?;
         let mut changed = BTreeMap::new();
         for (id, class) in disks {
             // A removed disk may still be open.

@@ -79,7 +79,8 @@ impl ScrubReports {
     }
 
     fn damage(&self) -> Damage {
-        let (mut damage, named) = (Damage::default(), lock(&self.bad_chunks).clone());
+        let mut damage = Damage::default();
+        let named = lock(&self.bad_chunks).clone();
         for (disk, _) in self.bad_replicas().into_iter().filter(|(_, bad)| *bad > 0) {
             damage.add(disk, named.get(&disk).map_or(&[], Vec::as_slice));
         }
@@ -129,7 +130,8 @@ impl ClusterService {
     }
 
     fn note_bad_chunks(&self, peer: &Peer, disks: Vec<(DiskId, Chunks)>) -> Result<()> {
-        let (server, map) = (peer.dataserver()?, self.map());
+        let server = peer.dataserver()?;
+        let map = self.map();
         let mut named = lock(&self.state.scrub_reports.bad_chunks);
         for (disk, mut chunks) in disks {
             if map.disk(disk).is_ok_and(|(disk, _)| disk.server == server) {
@@ -141,7 +143,8 @@ impl ClusterService {
     }
 
     fn down_disks(&self) -> HashSet<DiskId> {
-        let (map, health) = (self.map(), self.health());
+        let map = self.map();
+        let health = self.health();
         let disks = map.topology.disks.iter();
         let down = disks.filter(|(id, disk)| !health.is_read(**id, disk));
         down.map(|(id, _)| *id).collect()
@@ -181,7 +184,9 @@ impl ClusterService {
         peer: &Peer,
         reports: Vec<ScrubReport>,
     ) -> Result<Option<ScrubOrders>> {
-        let (server, map, now) = (peer.dataserver()?, self.map(), Instant::now());
+        let server = peer.dataserver()?;
+        let map = self.map();
+        let now = Instant::now();
         let is_own = |disk: &DiskId| {
             let found = map.topology.disks.get(disk);
             found.is_some_and(|disk| disk.server == server)
@@ -189,7 +194,8 @@ impl ClusterService {
         let own = reports.into_iter().filter(|report| is_own(&report.disk));
         let known = &self.state.scrub_reports;
         for report in own {
-            let (disk, is_intact) = (report.disk, report.bad == 0);
+            let disk = report.disk;
+            let is_intact = report.bad == 0;
             known.lock().insert(disk, (report, now));
             if is_intact {
                 lock(&known.bad_chunks).remove(&disk);
@@ -228,7 +234,8 @@ impl ClusterService {
         let map = self.map();
         for (id, server) in &map.topology.servers {
             let name = PeerName::dataserver(map.topology.cluster, *id);
-            let (dial, address) = (self.dial.clone(), server.address.clone());
+            let dial = self.dial.clone();
+            let address = server.address.clone();
             let wake = async move {
                 let peer = dial.get(&name, &address).await?;
                 let request = codec::encode(&DataRequest::Inspect(Inspect::Wake));
@@ -259,7 +266,8 @@ impl ClusterService {
     }
 
     pub(in crate::serve::cluster) fn scrub_status(&self) -> Result<ScrubStatus> {
-        let (map, record) = (self.map(), scrub::load(&*self.kv)?);
+        let map = self.map();
+        let record = scrub::load(&*self.kv)?;
         let is_enabled = self.offers(Feature::Scrubbing)?;
         let now = self.clock.now();
         let health = self.health();

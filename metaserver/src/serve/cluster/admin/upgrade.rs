@@ -35,7 +35,8 @@ impl ClusterService {
         let servers = self.survey(Instant::now(), HANDSHAKE_WAIT).await?;
         let upgrade = Upgrade::of(&servers);
         upgrade.check(skip)?;
-        let (from, to) = (servers.level, upgrade.target());
+        let from = servers.level;
+        let to = upgrade.target();
         if upgrade.is_pending() {
             self.propose(Version::default(), Action::RaiseFeatureLevel(to.0))
                 .await?;

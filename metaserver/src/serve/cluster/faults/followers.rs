@@ -39,7 +39,8 @@ pub(crate) async fn report_as_follower(service: Arc<ShardService>) {
     let Some(service) = service.cluster() else {
         return;
     };
-    let (mut reported_to, mut reported_at) = (None, Instant::now());
+    let mut reported_to = None;
+    let mut reported_at = Instant::now();
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
         let leader = service
@@ -107,7 +108,8 @@ impl ClusterService {
 
     /// Records a follower's probe from a new port, and returns whether the latest probes of a majority have failed.
     fn is_closed_to_most(&self, follower: ServerId, is_open: bool) -> bool {
-        let (voters, closed_to) = (self.voters().len(), &mut self.faults().closed_to);
+        let voters = self.voters().len();
+        let closed_to = &mut self.faults().closed_to;
         closed_to.retain(|(id, at)| *id != follower && at.elapsed() < 2 * REPORT_EVERY);
         closed_to.extend((!is_open).then(|| (follower, Instant::now())));
         2 * closed_to.len() > voters
@@ -121,7 +123,9 @@ impl ClusterService {
                 format!("{} is not a metaserver", peer.name),
             ));
         }
-        let (follower, map, now) = (peer.name.server_id()?, self.map(), Instant::now());
+        let follower = peer.name.server_id()?;
+        let map = self.map();
+        let now = Instant::now();
         self.faults()
             .machines
             .metaservers

@@ -106,7 +106,9 @@ impl ClusterService {
     }
 
     fn handle_trouble(&self, peer: &Peer, trouble: Trouble, disks: &[DiskId]) {
-        let (map, now, mut faults) = (self.map(), Instant::now(), self.faults());
+        let map = self.map();
+        let now = Instant::now();
+        let mut faults = self.faults();
         let servers: Vec<ServerId> = disks
             .iter()
             .filter_map(|disk| Some(map.topology.disks.get(disk)?.server))
@@ -132,11 +134,9 @@ impl ClusterService {
     }
 
     fn list_faults(&self, peer: &Peer) -> Result<Vec<Fault>> {
-        let (map, shards, is_admin) = (
-            self.map(),
-            self.voters_of_shards()?,
-            self.check_admin(peer).is_ok(),
-        );
+        let map = self.map();
+        let shards = self.voters_of_shards()?;
+        let is_admin = self.check_admin(peer).is_ok();
         let faults = self.faults();
         let mut all = faults.findings.faults(&map.topology);
         all.extend(faults.complaints.faults(is_admin));

@@ -55,7 +55,9 @@ pub(in crate::serve::cluster) async fn probe(service: ClusterService) {
 
 impl ClusterService {
     fn due_jobs(&self) -> Vec<Job> {
-        let (map, now, faults) = (self.map(), Instant::now(), &mut *self.faults());
+        let map = self.map();
+        let now = Instant::now();
+        let faults = &mut *self.faults();
         let up = self.health().servers_up(&map, now);
         faults.schedule.set_servers(&up, now);
         faults.findings.retain(|id| up.contains(&id));
@@ -68,7 +70,8 @@ impl ClusterService {
     }
 
     pub(super) fn evict_disks(&self, faults: &mut FaultState) {
-        let (map, mut health) = (self.map(), self.health());
+        let map = self.map();
+        let mut health = self.health();
         let evicted = faults
             .findings
             .evictions(&map, |disk| health.liveness(disk) != DiskLiveness::Down);
@@ -105,7 +108,8 @@ impl ClusterService {
                 let began = Instant::now();
                 let examination = Box::pin(self.examine_panel(&panel)).await;
                 tracing::debug!(?examination, "examined dataservers");
-                let (mut faults, now) = (self.faults(), Instant::now());
+                let mut faults = self.faults();
+                let now = Instant::now();
                 faults.schedule.handle_examined(&panel, now);
                 faults.findings.handle(&examination, began, now);
                 return self.evict_disks(&mut faults);
@@ -117,7 +121,8 @@ impl ClusterService {
     }
 
     async fn examine_panel(&self, panel: &[ServerId]) -> Examination {
-        let (began, mut pairs) = (Instant::now(), Vec::new());
+        let began = Instant::now();
+        let mut pairs = Vec::new();
         for from in panel {
             pairs.extend(panel.iter().filter(|to| *to != from).map(|to| (*from, *to)));
         }
@@ -132,7 +137,9 @@ impl ClusterService {
             // The next heartbeat shows whether that server is alive. A dead one is left to the failure detector.
             tokio::time::sleep_until((began + HEARTBEAT_EVERY + EVERY).into()).await;
         }
-        let (map, health, now) = (self.map(), self.health(), Instant::now());
+        let map = self.map();
+        let health = self.health();
+        let now = Instant::now();
         let replies = panel
             .iter()
             .zip(servers)
@@ -149,7 +156,8 @@ impl ClusterService {
 
     /// Returns the reply with its delay, or `None` if the dataserver cannot be probed.
     async fn probe_server(&self, id: ServerId) -> Result<Option<(ServerProbe, Duration)>> {
-        let (key, own) = (self.capability_key()?, self.endpoint.identity().hash());
+        let key = self.capability_key()?;
+        let own = self.endpoint.identity().hash();
         let capability = Capability::issue(
             &key,
             &own,

@@ -74,7 +74,9 @@ fn collect_stored(service: &ClusterService, out: &mut Series<'_>) -> Result<()> 
         }
     }
 
-    let (state, now, map) = (&*service.kv, service.clock.now(), service.map());
+    let state = &*service.kv;
+    let now = service.clock.now();
+    let map = service.map();
     let windows = retirement::plans(state)?.maintenance;
     for server in map.topology.servers.keys() {
         let is_open = windows.get(server).is_some_and(|until| *until > now);

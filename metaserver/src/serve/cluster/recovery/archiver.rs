@@ -139,9 +139,11 @@ impl ClusterService {
             return Ok(());
         };
         let worker = self.workers.register("archive", Pace::Every(CUT_EVERY));
-        let (thread, mut rotated_for) = (WriterThread::start(Writer::new(to.clone()))?, None);
+        let thread = WriterThread::start(Writer::new(to.clone()))?;
+        let mut rotated_for = None;
         loop {
-            let (began_at, now) = (Instant::now(), self.clock.now());
+            let began_at = Instant::now();
+            let now = self.clock.now();
             let round = async {
                 if let Err(error) = self.check_share(&thread, to.set_at).await {
                     self.note_round(&Err(error.clone()), began_at, now);
@@ -172,12 +174,14 @@ impl ClusterService {
         if self.archive_schedule()?.map(|status| status.set_at) != Some(set_at) {
             return Err(Error::new(Code::Stopping, "the schedule was replaced"));
         }
-        let (cut, share) = (logs.cut.clone(), self.share(set_at)?);
+        let cut = logs.cut.clone();
+        let share = self.share(set_at)?;
         // The share may have gone during the cut, and a new segment would create the directory.
         let begin = move |writer: &mut Writer| share.check().and_then(|_| writer.begin(&logs));
         if let Some(start) = thread.run(begin).await? {
             for shard in cut.position.shards() {
-                let (mut from, to) = (start.get(shard), cut.position.get(shard));
+                let mut from = start.get(shard);
+                let to = cut.position.get(shard);
                 while from < to {
                     let entries = self.fetch_entries(shard, from, to).await?;
                     from += entries.len() as u64;

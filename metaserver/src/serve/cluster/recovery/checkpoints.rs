@@ -129,7 +129,8 @@ impl ClusterService {
         }) else {
             return Ok(());
         };
-        let (set_at, began) = (status.set_at, Instant::now());
+        let set_at = status.set_at;
+        let began = Instant::now();
         if last_run
             .as_ref()
             .is_some_and(|last| last.postpones(set_at, is_requested, began))
@@ -170,7 +171,8 @@ impl ClusterService {
         status: &ScheduleStatus,
         key: Option<PublicKey>,
     ) -> Result<Summary> {
-        let (schedule, share) = (&status.schedule, self.share(status.set_at)?);
+        let schedule = &status.schedule;
+        let share = self.share(status.set_at)?;
         // Until a restore is confirmed, the admin may want an older checkpoint.
         let may_prune = !self.is_held()? && !self.clock.is_in_doubt();
         let rule = may_prune
@@ -180,7 +182,8 @@ impl ClusterService {
         let _cancel_on_drop = cancel.clone().drop_guard();
         // The admins' checkpoints cannot take the schedule's place.
         let (first, at) = self.begin_export(EXPORTS_MAX + 1, true).await?;
-        let (number, (frames, queued)) = (at.export, mpsc::channel(QUEUED_FRAMES_MAX));
+        let number = at.export;
+        let (frames, queued) = mpsc::channel(QUEUED_FRAMES_MAX);
         let writer = task::spawn_blocking(move || -> Result<_> {
             let mount = share.check()?;
             let summary = write(&share.dir, &first, key.as_ref(), queued, &cancel)?;

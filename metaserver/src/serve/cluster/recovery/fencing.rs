@@ -50,7 +50,8 @@ pub(in crate::serve::cluster) async fn fence_former(service: ClusterService) {
 }
 
 async fn round(service: &ClusterService, dial: &Dial) -> Result<Incarnation> {
-    let (restore, map) = (service.last_restore()?, service.map());
+    let restore = service.last_restore()?;
+    let map = service.map();
     // A restore that the dataservers do not follow, such as a rehearsal, must not stop the real cluster.
     if restore.registered.len() * 2 <= map.topology.disks.len().saturating_sub(restore.out.len()) {
         return Ok(restore.incarnation);

@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 impl ClusterService {
     /// The directory of the schedule that was set at `set_at`.
     pub(super) fn share(&self, set_at: Nanos) -> Result<Share> {
-        let (view, own) = (self.kv.view(), self.identity.name().server_id()?);
+        let view = self.kv.view();
+        let own = self.identity.name().server_id()?;
         let status = recovery::checkpoints(&*view)?.schedule;
         let status = status
             .filter(|status| status.set_at == set_at)

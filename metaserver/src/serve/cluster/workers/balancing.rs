@@ -143,7 +143,8 @@ async fn rebalance(service: &ClusterService, space: &Space, mode: BalanceMode) -
     let paused = mode == BalanceMode::Paused;
     let planned_for = service.map();
     let pools: Vec<PoolId> = planned_for.topology.pools.keys().copied().collect();
-    let (mut spent, mut oversized) = (Duration::ZERO, Vec::new());
+    let mut spent = Duration::ZERO;
+    let mut oversized = Vec::new();
     for pool in pools {
         loop {
             let begun = Instant::now();

@@ -62,7 +62,8 @@ pub(super) async fn detect_failures(service: ClusterService) {
 
 /// Whether a suspect may be alive. Its silence counts only if other dataservers answer promptly at the same time.
 async fn may_be_alive(service: &ClusterService, suspect: ServerId) -> bool {
-    let (map, now) = (service.map(), Instant::now());
+    let map = service.map();
+    let now = Instant::now();
     let mut others = Vec::from_iter(
         map.topology
             .servers
@@ -76,7 +77,8 @@ async fn may_be_alive(service: &ClusterService, suspect: ServerId) -> bool {
     let relayed = tokio::time::timeout(PING_WITHIN, service.dial.reaches_through_relay(&name));
     let (own, controls, relayed) =
         tokio::join!(ping(service, suspect), join_all(controls), relayed);
-    let (mut health, now) = (service.health(), Instant::now());
+    let mut health = service.health();
+    let now = Instant::now();
     if controls.contains(&Ping::Late) {
         health.handle_strain(now);
     }

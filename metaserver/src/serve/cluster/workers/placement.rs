@@ -73,8 +73,9 @@ impl Controller<'_> {
             (self.planned, self.scanned) = (None, None);
         }
         let map = service.map();
-        let (epoch, topology_at, interval) =
-            (map.epoch, map.topology.changed_at, scan_interval(&map));
+        let epoch = map.epoch;
+        let topology_at = map.topology.changed_at;
+        let interval = scan_interval(&map);
         // A large pool is placed once, after the balancer, and not again for each dataserver that registers.
         let is_large = map
             .topology
@@ -157,7 +158,9 @@ impl ClusterService {
     async fn record_liveness(&self) -> Result<()> {
         self.follow_maintenance()?;
         let (states, notes) = {
-            let (map, health, now) = (self.map(), self.health(), Instant::now());
+            let map = self.map();
+            let health = self.health();
+            let now = Instant::now();
             (health.states(&map, now), health.notes(&map, now))
         };
         if !states.is_empty() {

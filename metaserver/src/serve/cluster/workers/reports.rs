@@ -105,7 +105,8 @@ impl Reports {
     fn page(&self, after: Option<Key>, now: Instant) -> WorkersReply {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let mut rest = self.servers.range((from, Bound::Unbounded));
-        let (mut servers, mut workers) = (Vec::new(), 0);
+        let mut servers = Vec::new();
+        let mut workers = 0;
         while workers < PAGE_WORKERS
             && let Some(((role, id), (at, report))) = rest.next()
         {
@@ -200,7 +201,8 @@ impl ClusterService {
 
     /// Forgets servers that have left the cluster, and recomputes the activity.
     fn refresh_reports(&self) {
-        let (map, members) = (self.map(), self.consensus.members());
+        let map = self.map();
+        let members = self.consensus.members();
         let down = {
             let mut health = self.health();
             health.compare_speeds(&map);
@@ -263,7 +265,8 @@ impl ClusterService {
                 Ok(WorkersReply::Noted(reports.activity.clone()))
             }
             WorkersOp::Update(update) => {
-                let (server, map) = (peer.dataserver()?, self.map());
+                let server = peer.dataserver()?;
+                let map = self.map();
                 check_texts(&update.report)?;
                 self.health()
                     .handle_sync_times(&map, server, &update.sync_times);
@@ -293,7 +296,8 @@ impl ClusterService {
                 ))
             }
             WorkersOp::SyncTimes(times) => {
-                let (server, map) = (peer.dataserver()?, self.map());
+                let server = peer.dataserver()?;
+                let map = self.map();
                 self.health().handle_sync_times(&map, server, &times);
                 // Dataservers take the activity only from the reply to a report.
                 Ok(WorkersReply::Noted(ClusterActivity::default()))

@@ -27,7 +27,8 @@ fn core_count(machine: Machine) -> usize {
 }
 
 fn confine_this_thread() -> io::Result<()> {
-    let (allowed, mut chosen) = (sched_getaffinity(None)?, CpuSet::new());
+    let allowed = sched_getaffinity(None)?;
+    let mut chosen = CpuSet::new();
     let cores = (0..CpuSet::MAX_CPU)
         .rev()
         .filter(|core| allowed.is_set(*core));

@@ -68,8 +68,10 @@ impl ShardService {
 
     /// Also returns the paths that directories with backups have left.
     fn judge_schedules(&self) -> Result<(BackupStatus, Vec<Gap>)> {
-        let (view, now) = (self.kv.view(), self.clock.now());
-        let (mut status, mut records) = (BackupStatus::default(), backups::records(&*view)?);
+        let view = self.kv.view();
+        let now = self.clock.now();
+        let mut status = BackupStatus::default();
+        let mut records = backups::records(&*view)?;
         let mut paths = BTreeMap::new();
         for (dir, number, schedule) in schedules(&*view, None)? {
             let key = (dir, number);

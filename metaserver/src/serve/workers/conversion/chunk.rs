@@ -97,7 +97,8 @@ impl Job {
     }
 
     async fn try_run(&self, work: Work) -> Result<Outcome> {
-        let (service, session) = (&self.service, self.session);
+        let service = &self.service;
+        let session = self.session;
         let claims = Claims::of(&service.map(), &work.reads(), self.new)?;
         if let Err((disk, error)) = claims.wait(service, &self.orders).await {
             let error = error.context(format!("{}: disk {disk}", work.name()));
@@ -139,7 +140,8 @@ impl ShardService {
     /// The members of a chunk's group, if all are up and complete. Only shard 0 knows which disks are down. The other
     /// shards find out when a claim fails.
     pub(super) fn healthy_members(&self, (pool, chunk): Chunk) -> Result<Option<Vec<DiskId>>> {
-        let (map, health) = (self.map(), self.health());
+        let map = self.map();
+        let health = self.health();
         let is_ready = |member: Member| {
             let disk = map.topology.disks.get(&member.disk);
             member.state == MemberState::Complete
@@ -182,14 +184,17 @@ impl ShardService {
 
     /// Has the first member of the new chunk's group encode, distribute and verify it.
     async fn write_fragments(&self, from: &Location, (pool, chunk): Chunk) -> Result<Target> {
-        let (map, (source_pool, source)) = (self.map(), from.stored);
+        let map = self.map();
+        let (source_pool, source) = from.stored;
         let (_, row) = map.locate(pool, chunk)?;
         let no_disks = || Error::new(Code::TooFewDisks, format!("pool {pool} has no disks yet"));
         let worker = row.chain().next().ok_or_else(no_disks)?;
-        let (worker, epoch) = (address_of(&map, worker)?, row.epoch);
+        let worker = address_of(&map, worker)?;
+        let epoch = row.epoch;
         drop(map);
         let request = |peer: &Peer| {
-            let (key, reader) = (self.capability_key()?, peer.connection.peer_hash());
+            let key = self.capability_key()?;
+            let reader = peer.connection.peer_hash();
             let expires_at = self.capability_expiry();
             let to_read = |(pool, chunk): Chunk| {
                 Capability::issue(&key, &reader, Access::Read, pool, chunk..=chunk, expires_at)

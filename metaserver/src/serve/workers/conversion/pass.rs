@@ -105,7 +105,8 @@ impl Converter {
 
     /// Counts the due bytes, and places the cursor at the first due chunk.
     async fn begin_pass(&mut self, policies: &PoliciesRecord, last: &PassRecord) -> Result<Next> {
-        let (selector, begun) = (Selector::new(policies, last), Instant::now());
+        let selector = Selector::new(policies, last);
+        let begun = Instant::now();
         let mut pass = PassRecord {
             policies_at: policies.changed_at,
             converted_back_until: last.converted_back_until,
@@ -131,7 +132,8 @@ impl Converter {
     /// Scans the whole shard. Adds the due and the waiting data to `pass`, and publishes the totals of skipped data.
     async fn count(&self, selector: &Selector<'_>, pass: &mut PassRecord) -> Result<()> {
         let is_concerned = blocking(|| selector.concerns(&*self.service.kv))?;
-        let (mut next, mut skipped) = (is_concerned.then(Position::default), Skipped::default());
+        let mut next = is_concerned.then(Position::default);
+        let mut skipped = Skipped::default();
         while let Some(from) = next {
             let begun = Instant::now();
             let found = self.service.scan_due(selector, from, None, &|_| false)?;

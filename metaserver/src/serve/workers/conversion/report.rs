@@ -12,7 +12,9 @@ use quarry_monitor::{Series, catalog};
 impl ShardService {
     /// This shard's pass, and its totals over all erasure pools.
     pub(super) fn conversion_progress(&self) -> Result<(PassRecord, Totals)> {
-        let (mut sum, map, view) = (Totals::default(), self.map(), self.kv.view());
+        let mut sum = Totals::default();
+        let map = self.map();
+        let view = self.kv.view();
         for (pool, _) in erasure_pools(&map) {
             let totals = conversion::totals(&*view, pool)?;
             sum.chunks += totals.chunks;

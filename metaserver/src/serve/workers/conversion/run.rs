@@ -218,7 +218,8 @@ impl Run {
         let Some(from) = self.scan_from else {
             return Ok(());
         };
-        let (selector, begun) = (Selector::new(&self.policies, &self.pass), Instant::now());
+        let selector = Selector::new(&self.policies, &self.pass);
+        let begun = Instant::now();
         let is_full = |found: &Survey| found.page.candidates.len() + found.packs.len() >= PAGE_JOBS;
         let found = self
             .service
@@ -274,7 +275,8 @@ impl Run {
             number: self.tickets,
         };
         self.unfinished.insert(ticket, due);
-        let (map, reads) = (self.service.map(), work.reads());
+        let map = self.service.map();
+        let reads = work.reads();
         let longest = reads.iter().max_by_key(|(_, len)| *len);
         // A chunk without a group fails when its job runs.
         let group = longest.and_then(|((pool, chunk), _)| map.locate(*pool, *chunk).ok());
@@ -336,7 +338,8 @@ impl Run {
         work: &Work,
     ) -> Result<Option<(SessionId, Chunk, Vec<DiskId>)>> {
         let pool = work.pool(&self.service.map())?;
-        let (shared, mut busy) = (self.sessions.entry(key).or_default(), 0);
+        let shared = self.sessions.entry(key).or_default();
+        let mut busy = 0;
         let mut last_resort = None;
         for _ in 0..IDS_TRIED_MAX {
             shared.ids_used += 1;

@@ -106,7 +106,8 @@ impl ShardService {
         let runs = job.runs.iter();
         // No run is longer than a window.
         let runs = runs.map(|run| (FileOffset(run.start), run.len() as u32));
-        let (runs, until) = (runs.collect(), job.until);
+        let runs = runs.collect();
+        let until = job.until;
         let making = Box::pin(self.make(&map, (pool, chunk), job.parts));
         let receipt = self.renewing(session, making).await?;
         let merged = Merged {
@@ -164,7 +165,8 @@ impl ShardService {
         self.check_signature(map, head, durable, &word)?;
         let mut copying = JoinSet::new();
         for disk in members {
-            let (service, map) = (Arc::clone(self), Arc::clone(map));
+            let service = Arc::clone(self);
+            let map = Arc::clone(map);
             copying.spawn(async move { service.confirm_copy(&map, disk, durable).await });
         }
         let mut signatures = vec![word];

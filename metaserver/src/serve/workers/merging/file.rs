@@ -60,7 +60,8 @@ impl FileMerge {
             .unwrap_or(0);
         let turn_ends = Instant::now() + TURN;
         loop {
-            let (begun, is_first) = (Instant::now(), self.offset == 0);
+            let begun = Instant::now();
+            let is_first = self.offset == 0;
             let Some(mut batch) = blocking(|| self.next_batch(Urgency::Background))? else {
                 return Ok(None);
             };
@@ -145,7 +146,9 @@ impl FileMerge {
         // Versions may be ahead of the clock, so derive the present from the versions that are old enough.
         let quiet = service.clock.version_before(Duration::from_micros(QUIET));
         let now = Version(quiet.0.saturating_add(QUIET).saturating_sub(1));
-        let (mut jobs, mut later, mut len) = (Vec::new(), false, 0);
+        let mut jobs = Vec::new();
+        let mut later = false;
+        let mut len = 0;
         while jobs.len() < self.merger.width() && len < service.reclaim_step(file.stored) {
             let found = plan(&*view, self.inode, &file, self.offset, now, urgency)?;
             self.offset = found.next;
@@ -162,7 +165,8 @@ impl FileMerge {
 
     /// Runs the merges of a batch, and then collects the file's garbage if there is enough.
     async fn run(&self, batch: Batch, urgency: Urgency) -> Result<()> {
-        let (inode, live) = (self.inode, batch.file.stored);
+        let inode = self.inode;
+        let live = batch.file.stored;
         let mut running = JoinSet::new();
         for job in batch.jobs {
             let merger = Arc::clone(&self.merger);

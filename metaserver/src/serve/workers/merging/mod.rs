@@ -98,7 +98,9 @@ impl Merger {
             *inode <= *after || last.is_some_and(|last| *inode > last) || files.contains(inode)
         });
         *after = last.unwrap_or(InodeId(0));
-        let (mut running, mut whole, mut outcome) = (JoinSet::new(), Vec::new(), Ok(()));
+        let mut running = JoinSet::new();
+        let mut whole = Vec::new();
+        let mut outcome = Ok(());
         loop {
             while running.len() < self.width()
                 && let Some(inode) = files.pop()
@@ -123,7 +125,8 @@ impl Merger {
 
     /// Starts a round for each file that is due, and keeps the slots in step with the dataservers.
     async fn follow_ledger(self: &Arc<Self>, worker: &Worker) {
-        let (mut running, mut counts) = (JoinSet::<Result<()>>::new(), [0; 2]);
+        let mut running = JoinSet::<Result<()>>::new();
+        let mut counts = [0; 2];
         loop {
             let width = self.width();
             for (slots, count) in [&self.slots, &self.paced_slots]

@@ -28,10 +28,13 @@ pub(super) fn split(job: Job) -> Vec<Job> {
         parts: Vec::new(),
     };
     let mut left: u64 = job.parts.iter().map(MergePart::len).sum();
-    let (mut jobs, mut current, mut len) = (Vec::new(), empty(), 0);
+    let mut jobs = Vec::new();
+    let mut current = empty();
+    let mut len = 0;
     let mut parts = job.parts.into_iter();
     for run in job.runs {
-        let (mut start, mut end) = (run.start, run.start);
+        let mut start = run.start;
+        let mut end = run.start;
         while end < run.end
             && let Some(part) = parts.next()
         {

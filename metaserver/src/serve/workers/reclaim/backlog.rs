@@ -37,7 +37,8 @@ pub(super) fn measure(
     let is_open = |inode: InodeId| open.contains(&inode);
     let first = &mut keys::orphans();
     let orphans = lookup::orphans(state, first, Version(u64::MAX), &is_open, RECORDS_MAX)?;
-    let (mut chunks, mut scanned) = (Vec::new(), 0);
+    let mut chunks = Vec::new();
+    let mut scanned = 0;
     try_scan(state, Family::Doomed, &[], None, |key, value| {
         // A chunk that some disk has deleted may wait for ever for another one.
         if DoomedRecord::from_bytes(value)?.gone_from.is_empty() {
@@ -50,7 +51,8 @@ pub(super) fn measure(
             ControlFlow::Break(())
         })
     })?;
-    let (mut from, mut listed) = (None, chunks.len());
+    let mut from = None;
+    let mut listed = chunks.len();
     while listed < RECORDS_MAX {
         let page = gc::unreferenced(state, from)?;
         listed += page.chunks.len();

@@ -96,7 +96,8 @@ impl ShardService {
         let Some((step, chunks)) = self.reclaim_state().ledger.take_chunks(inode) else {
             return Ok(());
         };
-        let (mut left, mut progress_at) = (Vec::from_iter(chunks), Instant::now());
+        let mut left = Vec::from_iter(chunks);
+        let mut progress_at = Instant::now();
         while progress_at.elapsed() < STALL_TIMEOUT && !self.keeps_replaced()? {
             let begun = Instant::now();
             let mut garbage = blocking(|| self.expedite(&left))?;
@@ -125,7 +126,8 @@ impl ShardService {
 
     /// Finds the garbage among `chunks`, and queues its pending deletes for their disks.
     fn expedite(&self, chunks: &[(PoolId, ChunkId)]) -> Result<Garbage> {
-        let (view, map) = (self.kv.view(), self.map());
+        let view = self.kv.view();
+        let map = self.map();
         let open = OpenRanges::of(&*view);
         let mut garbage = Garbage::default();
         for &(pool, chunk) in chunks {

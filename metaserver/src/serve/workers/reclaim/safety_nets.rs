@@ -34,7 +34,8 @@ impl ShardService {
         coming: u64,
         purging: &mut Purging,
     ) -> Result<()> {
-        let (now, unfinished) = (Instant::now(), purging.survey.take());
+        let now = Instant::now();
+        let unfinished = purging.survey.take();
         if coming >= shortage.wanted || purging.rests_until.is_some_and(|until| now < until) {
             return Ok(());
         }

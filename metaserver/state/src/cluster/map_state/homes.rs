@@ -17,7 +17,9 @@ const HOME: &[u8] = b"home";
 
 /// Creates `/`, `/home` and the directories for removed trees. `period` is the undelete period in seconds.
 pub fn make_first(txn: &mut Txn<'_>, period: u32) -> OpResult<()> {
-    let (root, version, time) = (InodeId::ROOT, txn.version(), txn.time());
+    let root = InodeId::ROOT;
+    let version = txn.version();
+    let time = txn.time();
     let mut record = InodeRecord::new(FileKind::Directory, 0o755, Uid(0), Gid(0), version, time);
     (record.links, record.parent) = (1, root);
     undelete::set_period(txn, root, &mut record, Some(period));

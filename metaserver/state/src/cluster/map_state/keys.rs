@@ -16,7 +16,8 @@ use std::ops::ControlFlow;
 
 /// The secrets with the same purpose as `first`, in order from that number on.
 fn scan(state: &dyn KvRead, first: SecretKey) -> Result<Vec<SecretRecord>> {
-    let (from, mut found) = (keys::secret(first), Vec::new());
+    let from = keys::secret(first);
+    let mut found = Vec::new();
     let to = after_prefix(&from[..1]);
     try_scan(state, Family::Secrets, &from, to.as_deref(), |_, value| {
         found.push(SecretRecord::from_bytes(value)?);

@@ -257,9 +257,11 @@ pub(crate) fn register_all(
 ) -> OpResult<Vec<Result<Vec<DiskId>>>> {
     check_begun(txn)?;
     let before = topology(txn)?;
-    let (mut after, mut outcomes) = (Topology::clone(&*before), Vec::new());
+    let mut after = Topology::clone(&*before);
+    let mut outcomes = Vec::new();
     for (server, registration, secret) in all {
-        let (mark, saved) = (txn.mark(), (after.servers.clone(), after.disks.clone()));
+        let mark = txn.mark();
+        let saved = (after.servers.clone(), after.disks.clone());
         outcomes.push(
             match register_one(txn, &mut after, *server, registration, *secret) {
                 Ok(ids) => Ok(ids),

@@ -166,7 +166,8 @@ fn known(topology: &Topology, server: ServerId, report: &DiskReport, disk: DiskI
         )));
     };
     if recorded.server != server {
-        let (owner, there) = (recorded.server, &recorded.path);
+        let owner = recorded.server;
+        let there = &recorded.path;
         return Err(refuse(format!(
             "{path} of dataserver {server} is disk {disk} of dataserver {owner} (at {there}): it \
              was copied or moved to a second server; remove the copy and use an empty directory, \

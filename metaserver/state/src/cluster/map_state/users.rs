@@ -68,7 +68,8 @@ pub(crate) fn check_name_of(what: &str, name: &str) -> Result<()> {
 
 /// Refuses with `Invalid` a user in too many groups.
 pub(crate) fn check_group_count(user: &User) -> Result<()> {
-    let (name, count) = (&user.name, user.gids.len());
+    let name = &user.name;
+    let count = user.gids.len();
     if count <= GROUPS_MAX {
         return Ok(());
     }

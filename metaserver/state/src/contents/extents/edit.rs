@@ -245,7 +245,8 @@ impl<'t, 'a> Edit<'t, 'a> {
 
     /// Marks the contents as changed by this operation.
     pub fn touch(&mut self) {
-        let (version, time) = (self.txn.version(), self.txn.time());
+        let version = self.txn.version();
+        let time = self.txn.time();
         self.file.data_version = version;
         (self.file.mtime, self.file.ctime) = (time, time);
     }

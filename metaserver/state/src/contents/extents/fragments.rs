@@ -344,8 +344,10 @@ fn job(window: &[Placed], runs: Vec<Run>, until: Version) -> Option<Job> {
     };
     let mut inline_len = 0;
     for run in runs {
-        let (first, count) = (window[run.start].0, run.len());
-        let (mut end, before) = (first, job.parts.len());
+        let first = window[run.start].0;
+        let count = run.len();
+        let mut end = first;
+        let before = job.parts.len();
         for (_, extent) in &window[run] {
             let part = part(extent);
             if let MergePart::Inline(bytes) = &part {

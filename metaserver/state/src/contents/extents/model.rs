@@ -93,7 +93,8 @@ struct Player {
 
 impl Player {
     fn new(world: World, seed: u64) -> Player {
-        let (files, names) = (BTreeMap::new(), BTreeMap::new());
+        let files = BTreeMap::new();
+        let names = BTreeMap::new();
         let mut player = Player {
             world,
             random: StdRng::seed_from_u64(seed),
@@ -118,7 +119,8 @@ impl Player {
     /// Some extents that do not overlap and, unless `anywhere`, cross no window.
     fn extents(&mut self, anywhere: bool) -> (Vec<NewExtent>, Vec<Receipt>) {
         let mut at = if anywhere { 0 } else { BASES[self.below(2) as usize] };
-        let (mut extents, mut receipts) = (Vec::new(), Vec::new());
+        let mut extents = Vec::new();
+        let mut receipts = Vec::new();
         for _ in 0..self.below(5) {
             at += self.below(20);
             let mut len = 1 + self.below(30);
@@ -295,7 +297,8 @@ impl Player {
     }
 
     fn take_snapshot(&mut self) {
-        let (dir, name) = (InodeId::ROOT, self.world.time_us.to_string().into_bytes());
+        let dir = InodeId::ROOT;
+        let name = self.world.time_us.to_string().into_bytes();
         let taken = self.world.op(&root(), Op::TakeSnapshot { dir, name });
         let OpReply::Snapshot(taken) = taken.unwrap() else {
             panic!("no snapshot")
@@ -306,7 +309,8 @@ impl Player {
     }
 
     fn delete_snapshot(&mut self, at: Version) {
-        let (dir, change) = (InodeId::ROOT, SnapshotChange::Delete);
+        let dir = InodeId::ROOT;
+        let change = SnapshotChange::Delete;
         let delete = Op::ChangeSnapshot { dir, at, change };
         self.world.op(&root(), delete).unwrap();
         self.snapshots.remove(&at);
@@ -339,19 +343,19 @@ impl Player {
     /// Clones from another file, from the same one, or from a snapshot.
     fn clone_range(&mut self, mut from: InodeId) {
         let Some(to) = self.any() else { return };
-        let (mut view, mut source) = (View::Live, self.files[&from].clone());
+        let mut view = View::Live;
+        let mut source = self.files[&from].clone();
         let one = self.below(2 * self.snapshots.len() as u64 + 1) as usize;
         if let Some((at, files)) = self.snapshots.iter().nth(one)
             && let Some((inode, file)) = files.first_key_value()
         {
-            let (dir, at) = (InodeId::ROOT, *at);
+            let dir = InodeId::ROOT;
+            let at = *at;
             view = View::Snapshot { dir, at };
             (from, source) = (*inode, file.clone());
         }
-        let (from_offset, to_offset) = (
-            BASES[self.below(2) as usize] + self.below(50),
-            BASES[self.below(2) as usize] + self.below(50),
-        );
+        let from_offset = BASES[self.below(2) as usize] + self.below(50);
+        let to_offset = BASES[self.below(2) as usize] + self.below(50);
         let len = (1 + self.below(90)).min(source.size.saturating_sub(from_offset));
         let range = CloneRange {
             view,
@@ -388,7 +392,8 @@ impl Player {
 
     /// Builds a merged chunk from most of a file's current contents.
     fn begin_merging(&mut self, inode: InodeId) {
-        let (mut runs, mut len): (Vec<(FileOffset, u32)>, u32) = (Vec::new(), 0);
+        let mut runs: Vec<(FileOffset, u32)> = Vec::new();
+        let mut len: u32 = 0;
         for extent in self.world.extents(inode).extents {
             if self.below(5) == 0 {
                 continue;
@@ -438,7 +443,8 @@ impl Player {
         }
         let at = self.below(self.merging.len() as u64) as usize;
         let merged = self.merging.swap_remove(at);
-        let (inode, session) = (merged.inode, self.world.session);
+        let inode = merged.inode;
+        let session = self.world.session;
         let before = self.world.stat(inode);
         match self.world.act(Action::Merge { session, merged }) {
             Ok(_) => {}
@@ -465,7 +471,8 @@ impl Player {
     fn compare(&self) {
         self.compare_with(View::Live, &self.files);
         for (at, files) in &self.snapshots {
-            let (dir, at) = (InodeId::ROOT, *at);
+            let dir = InodeId::ROOT;
+            let at = *at;
             self.compare_with(View::Snapshot { dir, at }, files);
         }
     }

@@ -33,7 +33,8 @@ impl Overwritten {
             Op::List { ops, .. } => &ops[..],
             op => std::slice::from_ref(op),
         };
-        let (mut all, mut reads_left) = (Vec::new(), OVERWRITTEN_MAX);
+        let mut all = Vec::new();
+        let mut reads_left = OVERWRITTEN_MAX;
         for op in ops.iter().take(EXTENTS_PER_COMMAND_MAX) {
             if let Op::CommitExtents { inode, extents, .. } = op {
                 all.extend(in_file(state, *inode, extents, &mut reads_left)?);
@@ -52,7 +53,8 @@ fn in_file(
     let Some(file) = load::<InodeRecord>(state, Family::Inodes, &keys::inode(inode))? else {
         return Ok(None);
     };
-    let (mut len, mut chunks) = (0, Vec::new());
+    let mut len = 0;
+    let mut chunks = Vec::new();
     let spans = extents
         .iter()
         .filter_map(|new| Span::new(new.offset.0, new.len));

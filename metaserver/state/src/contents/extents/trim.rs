@@ -92,7 +92,8 @@ impl Edit<'_, '_> {
 
     /// Reads up to `records` stored extents from `start` on.
     fn scan(&self, start: u64, records: usize) -> OpResult<Batch> {
-        let (mut found, mut next) = (Vec::new(), None);
+        let mut found = Vec::new();
+        let mut next = None;
         let rest = Span {
             start,
             end: u64::MAX,

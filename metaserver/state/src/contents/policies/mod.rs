@@ -166,7 +166,8 @@ pub fn find_inode(state: &dyn KvRead, inode: InodeId) -> Result<Option<InodeReco
 
 /// A directory and all above it, ending with the root. Empty if it is not in the tree.
 pub fn ancestors(state: &dyn KvRead, dir: InodeId) -> Result<Vec<InodeId>> {
-    let (mut chain, mut at) = (vec![dir], dir);
+    let mut chain = vec![dir];
+    let mut at = dir;
     while at != InodeId::ROOT {
         match find_inode(state, at)? {
             Some(record) if record.parent != at => at = record.parent,

@@ -244,7 +244,9 @@ impl<'a> Selector<'a> {
 
     /// The named files among the next inodes that store any data, and the first inode after those.
     fn files(state: &dyn KvRead, from: InodeId) -> Result<(Vec<File>, Option<InodeId>)> {
-        let (mut files, mut scanned, mut next) = (Vec::new(), 0, None);
+        let mut files = Vec::new();
+        let mut scanned = 0;
+        let mut next = None;
         try_scan(
             state,
             Family::Inodes,
@@ -296,7 +298,8 @@ impl Scan<'_, '_> {
             start: from.offset,
             end: u64::MAX,
         };
-        let (state, mut budget) = (self.open.state(), ScanBudget::ANY);
+        let state = self.open.state();
+        let mut budget = ScanBudget::ANY;
         let (extents, more) = visible(state, from.inode, file, rest, WINDOW_EXTENTS, &mut budget)??;
         let mut examined = 0;
         for window in extents.chunk_by(|a, b| window_start(a.0) == window_start(b.0)) {

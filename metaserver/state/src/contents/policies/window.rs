@@ -101,7 +101,9 @@ impl Forms {
     /// Decides on the replicated chunks of a window. Each comes with whether it is too young or in use.
     pub fn judge(self, chunks: Vec<(Used, bool)>) -> Vec<(Used, Verdict)> {
         let is_combinable = |used: &Used| used.is_exclusive() && !self.is_long(used.location.len);
-        let (mut count, mut combined_len, mut more_will_come) = (0, 0, false);
+        let mut count = 0;
+        let mut combined_len = 0;
+        let mut more_will_come = false;
         for (used, waits) in chunks.iter().filter(|(used, _)| is_combinable(used)) {
             more_will_come |= *waits;
             if !*waits {
@@ -144,7 +146,8 @@ pub(super) fn job(
         .iter()
         .map(|used| (used.source, used.location.stored));
     let stored: BTreeMap<_, _> = stored.collect();
-    let (mut runs, mut parts) = (Vec::<Span>::new(), Vec::new());
+    let mut runs = Vec::<Span>::new();
+    let mut parts = Vec::new();
     let mut previous = Version(0);
     for (at, extent) in window {
         let ExtentSource::Chunk {
@@ -158,14 +161,16 @@ pub(super) fn job(
         let Some(&(pool, chunk)) = stored.get(&(pool, chunk)) else {
             continue;
         };
-        let (offset, len) = (offset.0, extent.len as u32);
+        let offset = offset.0;
+        let len = extent.len as u32;
         parts.push(MergePart::Chunk {
             pool,
             chunk,
             offset,
             len,
         });
-        let (span, version) = (span_of(*at, extent), extent.modified_at);
+        let span = span_of(*at, extent);
+        let version = extent.modified_at;
         let before_both = Version(previous.min(version).0.saturating_sub(1));
         let is_divided = snapshots.any_between(before_both, previous.max(version));
         match runs.last_mut() {

@@ -53,7 +53,8 @@ struct Candidate {
 
 impl Candidate {
     fn check(txn: &Txn<'_>, actor: &Actor<'_>, dir: InodeId) -> OpResult<Candidate> {
-        let (record, caller) = (txn.directory(dir)?, actor.caller);
+        let record = txn.directory(dir)?;
+        let caller = actor.caller;
         let require =
             |holds: bool, reason| holds.then_some(()).ok_or_else(|| declined(dir, reason));
         let may = |want| match acls::check(txn, actor, dir, &record, want) {
@@ -76,19 +77,19 @@ impl Candidate {
             .map_err(OpError::Refused)?;
         require(record.shadowed_by().is_empty(), "it spans shards").map_err(OpError::Refused)?;
 
-        let (state, prefix) = (txn.state(), keys::inode(dir));
+        let state = txn.state();
+        let prefix = keys::inode(dir);
         for family in [Family::Snapshots, Family::Schedules] {
             let found = first_key(state, family, &prefix).map_err(OpError::Broken)?;
             // They prevent its removal, and must not wait for a holder.
             require(found.is_none(), "it has snapshots or schedules").map_err(OpError::Refused)?;
         }
-        let (mut xattrs, mut len) = (Vec::new(), 0);
+        let mut xattrs = Vec::new();
+        let mut len = 0;
         if record.xattr_names_len > 0 {
             let all = read_all(state, Family::Xattrs, &prefix, |key, value| {
-                let (name, value) = (
-                    keys::parse_xattr(key)?.1,
-                    XattrRecord::from_bytes(value)?.value,
-                );
+                let name = keys::parse_xattr(key)?.1;
+                let value = XattrRecord::from_bytes(value)?.value;
                 len += name.len() + value.len();
                 Ok((len <= XATTRS_LEN_MAX).then(|| (name.to_vec(), value)))
             });
@@ -177,7 +178,8 @@ pub(super) fn adopt(
 
 /// Checks that every use of a directory's files will be noticed, and that no other change of it has begun.
 fn check_unused(txn: &Txn<'_>, dir: InodeId) -> OpResult<()> {
-    let (table, state) = (&txn.delegations, txn.state());
+    let table = &txn.delegations;
+    let state = txn.state();
     let locks = LockSetRecord::of(state, Resource::Inode(dir)).map_err(OpError::Broken)?;
     if table.root_of(dir).or(table.adopter(dir)).is_some() || locks.writer.is_some() {
         return Err(OpError::Refused(declined(dir, "it is in use")));

@@ -70,7 +70,8 @@ pub(crate) fn unless_delegated<T>(
     if txn.delegations.is_empty() || is_holders {
         return run(txn);
     }
-    let (mark, before) = (txn.mark(), Arc::clone(&txn.delegations));
+    let mark = txn.mark();
+    let before = Arc::clone(&txn.delegations);
     let run = |txn: &mut Txn<'_>| (run(txn), txn.tracked().needs_quota());
     let ((result, needs_quota), mut entered) = entered_by(txn, run);
     let result = result?;
@@ -125,7 +126,8 @@ fn make(
     let OpReply::Attr(attr) = mkdir::mkdir(txn, actor, parent, name, mode)? else {
         return Err(OpError::Broken(Error::bug("mkdir returned no attributes")));
     };
-    let (root, session) = (attr.inode, actor.session);
+    let root = attr.inode;
+    let session = actor.session;
     // A transaction across shards only creates the directory.
     let may_grant = has_space(txn, session) && !txn.is_planning();
     // A `Grant` has no allowance. Below a quota, the client adopts the new directory instead.
@@ -159,7 +161,9 @@ fn delegable_path(
     txn: &Txn<'_>,
     dir: InodeId,
 ) -> OpResult<Option<(Vec<InodeId>, Option<InodeId>)>> {
-    let (mut path, mut next, mut quota) = (Vec::new(), Some(dir), None);
+    let mut path = Vec::new();
+    let mut next = Some(dir);
+    let mut quota = None;
     while let Some(dir) = next {
         let record = txn.referred_ancestor(dir)?;
         if path.len() == DELEGATED_DEPTH_MAX || record.policy != 0 || record.project != 0 {

@@ -44,7 +44,8 @@ impl Run<'_, '_> {
         }).map_err(OpError::Refused)?;
 
         let bytes = counter::encode(new);
-        let (start, end) = (0, bytes.len() as u64);
+        let start = 0;
+        let end = bytes.len() as u64;
         let mut record = contents::writable(self.txn, self.actor, inode)?;
         let mut edit = Edit::new(self.txn, inode, &mut record);
         edit.truncate(end)?;
@@ -64,7 +65,8 @@ impl Run<'_, '_> {
         if file.size > counter::LEN_MAX {
             return Err(OpError::Refused(counter::not_a_counter()));
         }
-        let (start, end) = (0, file.size);
+        let start = 0;
+        let end = file.size;
         let mut contents = vec![0; end as usize];
         if contents.is_empty() {
             return Ok(contents);

@@ -12,7 +12,8 @@ use quarry_common::{Code, byte_path};
 
 /// Resolves the path and runs the change as ordinary operations, which check the permissions.
 pub fn run_direct(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &DirectOp) -> OpResult<OpReply> {
-    let (mut run, path) = (Run::new(txn, actor), op.path.as_slice());
+    let mut run = Run::new(txn, actor);
+    let path = op.path.as_slice();
     match &op.change {
         Change::Create {
             mode,
@@ -53,7 +54,8 @@ pub fn run_direct(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &DirectOp) -> OpResu
             let old = (run.entry_unless_link(path)?.attr)
                 .filter(|old| matches!(old.kind, FileKind::File | FileKind::Directory))
                 .ok_or_else(|| not_found(path))?;
-            let (inode, set) = (old.inode, keeping_set_group_id(set, &old));
+            let inode = old.inode;
+            let set = keeping_set_group_id(set, &old);
             run.op(Op::SetAttr { inode, set })?;
         }
     }
@@ -117,7 +119,8 @@ impl Run<'_, '_> {
             Some(old) if old.kind == FileKind::Directory => Ok(OpReply::Attr(old)),
             Some(_) => Err(refusal(Code::Exists, path, "is not a directory")),
             None => {
-                let (parent, name) = (entry.parent.inode, entry.name);
+                let parent = entry.parent.inode;
+                let name = entry.name;
                 self.op(Op::Mkdir { parent, name, mode })?;
                 Ok(OpReply::Nothing)
             }

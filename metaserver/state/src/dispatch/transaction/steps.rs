@@ -125,7 +125,8 @@ impl Run<'_, '_> {
                         transaction again";
             return Err(OpError::refused(Code::SessionLost, text));
         }
-        let (record, parent) = (self.txn.inode(inode)?, self.txn.directory(parent)?);
+        let record = self.txn.inode(inode)?;
+        let parent = self.txn.directory(parent)?;
         let new = make::bare_inode(self.txn, self.actor, &parent, FileKind::File, 0);
         if record.uid == new.uid && record.gid != new.gid {
             self.set_group(inode, new.gid)?;
@@ -142,7 +143,8 @@ impl Run<'_, '_> {
 
     fn mkdir(&mut self, path: &[u8], mode: NewMode) -> OpResult<()> {
         let entry = self.entry(path)?;
-        let (parent, name) = (entry.parent.inode, entry.name);
+        let parent = entry.parent.inode;
+        let name = entry.name;
         self.op(Op::Mkdir { parent, name, mode }).map(drop)
     }
 

@@ -295,7 +295,8 @@ impl Journal {
                 if record.is_directory() {
                     self.find_directory(state, inode)?;
                 } else if record.links > 0 {
-                    let (parent, name) = (record.parent, record.name.as_slice());
+                    let parent = record.parent;
+                    let name = record.name.as_slice();
                     self.find_name(state, Place { parent, name })?;
                 } else {
                     self.path.clear();

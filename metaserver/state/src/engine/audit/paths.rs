@@ -41,7 +41,8 @@ impl Paths {
         path: &mut Vec<u8>,
     ) -> Result<()> {
         path.clear();
-        let (mut below, mut at) = (Vec::new(), directory);
+        let mut below = Vec::new();
+        let mut at = directory;
         while at != InodeId::ROOT {
             if let Some(known) = self.known.get(&at) {
                 path.extend_from_slice(known);

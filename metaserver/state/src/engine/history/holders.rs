@@ -68,13 +68,15 @@ impl Holders {
     /// The snapshots that hold a directory.
     pub fn of_directory(txn: &mut Txn<'_>, directory: InodeId) -> OpResult<Holders> {
         let table = txn.snapshots()?;
-        let (mut way, mut at) = (Vec::new(), directory);
+        let mut way = Vec::new();
+        let mut at = directory;
         let mut holders = loop {
             if let Some(known) = txn.holders.get(&at) {
                 break known.clone();
             }
             let record = txn.referred_ancestor(at)?;
-            let (parent, is_top) = (record.parent, record.links == 0 || record.parent == at);
+            let parent = record.parent;
+            let is_top = record.links == 0 || record.parent == at;
             way.push((at, record));
             if is_top {
                 break Holders::default();
@@ -120,7 +122,8 @@ impl Holders {
 /// From level 4 on, the list also has the older snapshots of the same directories. Files of different ages then share a
 /// cover, instead of storing a list each.
 fn exactly(table: &Table, level: FeatureLevel, all: BTreeSet<Version>) -> Holders {
-    let (mut list, mut since) = (Vec::new(), Version(0));
+    let mut list = Vec::new();
+    let mut since = Version(0);
     if let Some(oldest) = all.first().filter(|_| level >= FeatureLevel::V4) {
         since = *oldest;
         let directories: BTreeSet<_> = all.iter().filter_map(|at| table.directory(*at)).collect();

@@ -109,7 +109,8 @@ impl Compared {
 
     fn check(&self) {
         for ((dir, at), copy) in &self.copies {
-            let (dir, at) = (*dir, *at);
+            let dir = *dir;
+            let at = *at;
             let shown = walk(&self.world, View::Snapshot { dir, at }, dir);
             for path in copy.keys().chain(shown.keys()) {
                 let path_shown = String::from_utf8_lossy(path);
@@ -238,7 +239,8 @@ impl Compared {
     }
 
     fn touched(&self, dir: InodeId, older: Version, newer: Option<Version>) -> BTreeSet<Touched> {
-        let (mut all, mut after) = (BTreeSet::new(), None);
+        let mut all = BTreeSet::new();
+        let mut after = None;
         if self.world.stat(dir).is_err() {
             return all;
         }

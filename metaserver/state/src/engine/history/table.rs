@@ -143,7 +143,8 @@ pub fn list(
 ) -> Result<Vec<(Version, SnapshotRecord)>> {
     let from = keys::snapshot(dir, Version(after.0.saturating_add(1)));
     let to = after_prefix(&keys::inode(dir));
-    let (mut found, to) = (Vec::new(), to.as_deref());
+    let mut found = Vec::new();
+    let to = to.as_deref();
     try_scan(state, Family::Snapshots, &from, to, |key, value| {
         let (_, at) = keys::parse_snapshot(key)?;
         found.push((at, SnapshotRecord::from_bytes(value)?));

@@ -30,7 +30,9 @@ pub fn touched(
         let text = format!("snapshot {older} is newer than {newer}: give the older one first");
         return Err(Error::new(Code::Invalid, text));
     }
-    let (mut touched, mut scanned, mut next) = (Vec::new(), 0, None);
+    let mut touched = Vec::new();
+    let mut scanned = 0;
+    let mut next = None;
     let resumed = after.map(|after| keys::parse_dead(after).map(|(id, ..)| id));
     let mut from = match resumed.transpose()? {
         Some(id) => keys::cover(CoverKey::Record(id)),

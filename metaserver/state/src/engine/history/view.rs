@@ -99,7 +99,8 @@ impl<'a> AtSnapshot<'a> {
         from: &[u8],
         to: Option<&[u8]>,
     ) -> Result<(Records, Option<Vec<u8>>)> {
-        let (mut found, mut next) = (BTreeMap::new(), None);
+        let mut found = BTreeMap::new();
+        let mut next = None;
         let mut failed = None;
         let mut read = 0;
         self.state.scan(family, from, to, &mut |key, value| {
@@ -121,7 +122,8 @@ impl<'a> AtSnapshot<'a> {
         let begin = keys::history_of(family, from).unwrap_or_default();
         let end = keys::history_of(family, &[]).and_then(|prefix| after_prefix(&prefix));
         read = 0;
-        let (state, end) = (self.state, end.as_deref());
+        let state = self.state;
+        let end = end.as_deref();
         try_scan(state, Family::History, &begin, end, |key, value| {
             self.charge(1)?;
             let (_, key, until) = keys::parse_history(key)?;
@@ -261,7 +263,8 @@ pub fn is_held(
     inode: InodeId,
     seen_count: &mut u64,
 ) -> Result<bool> {
-    let (mut seen, mut waiting) = (BTreeSet::new(), vec![inode]);
+    let mut seen = BTreeSet::new();
+    let mut waiting = vec![inode];
     while let Some(inode) = waiting.pop() {
         *seen_count += 1;
         if inode == dir {

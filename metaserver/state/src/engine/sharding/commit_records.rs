@@ -155,7 +155,8 @@ fn records_of(
     }
     let from = txn_key(id_of(horizon.below()));
     let to = after_prefix(&from[..from.len() - size_of::<u64>()]);
-    let (len_max, mut left_out) = (records.len().saturating_add(limit), None);
+    let len_max = records.len().saturating_add(limit);
+    let mut left_out = None;
     try_scan(state, Family::System, &from, to.as_deref(), |key, value| {
         let id = TxnId::from_bytes(&key[TRANSACTIONS.len()..]).ok_or_else(|| malformed_key(key))?;
         if records.len() == len_max {

@@ -82,12 +82,14 @@ impl Footprint {
         let mut changes: BTreeMap<InodeId, Change> = BTreeMap::new();
         let overlay = txn.overlay();
         for written in overlay.written_since(mark.overlay()) {
-            let (family, key) = (written.family, &written.key[..]);
+            let family = written.family;
+            let key = &written.key[..];
             if let Some((inode, rest)) = inode_of(family, key) {
                 let change = changes.entry(inode).or_default();
                 change.add(family, rest);
                 if family == Family::Inodes {
-                    let (before, after) = (written.before()?, overlay.get(family, key)?);
+                    let before = written.before()?;
+                    let after = overlay.get(family, key)?;
                     change.moves = moves(before.as_deref(), after.as_deref())?;
                 } else if family == Family::Snapshots && written.before()?.is_none() {
                     footprint.snapshots.push(inode);
@@ -185,7 +187,8 @@ pub(crate) fn unless_locked<T>(
     if !txn.has_prepared() {
         return run(txn);
     }
-    let (mark, delegations) = (txn.mark(), Arc::clone(&txn.delegations));
+    let mark = txn.mark();
+    let delegations = Arc::clone(&txn.delegations);
     txn.record_reads();
     let result = run(txn);
     let reads = txn.take_reads();

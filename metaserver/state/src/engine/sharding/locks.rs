@@ -198,7 +198,8 @@ pub(super) fn conflict(state: &dyn KvRead, footprint: &Footprint) -> Result<bool
 
 /// Whether a transaction with this footprint may be prepared now. If it is a snapshot and may not, a pause begins.
 pub(crate) fn admit(txn: &mut Txn<'_>, footprint: &Footprint) -> Result<bool> {
-    let (mut summary, now) = (SummaryRecord::of(txn.state())?, txn.entry_time);
+    let mut summary = SummaryRecord::of(txn.state())?;
+    let now = txn.entry_time;
     if footprint.takes_snapshot() {
         if summary.count > 0 && !summary.paused_within(2 * PAUSE, now) {
             summary.paused_at = Some(now);

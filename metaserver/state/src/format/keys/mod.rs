@@ -341,7 +341,9 @@ pub type LockKey = (InodeId, LockKind, u64, (SessionId, LockOwner));
 /// Reads [`lock`].
 pub fn parse_lock(key: &[u8]) -> Result<LockKey> {
     let mut parser = Parser::new("a lock", key);
-    let (inode, kind, start) = (InodeId(parser.u64()?), parser.kind()?, parser.u64()?);
+    let inode = InodeId(parser.u64()?);
+    let kind = parser.kind()?;
+    let start = parser.u64()?;
     let holder = (SessionId(parser.u64()?), LockOwner(parser.u64()?));
     parser.end((inode, kind, start, holder))
 }
@@ -389,7 +391,8 @@ pub fn secret(secret: SecretKey) -> Vec<u8> {
 /// Reads [`secret`].
 pub fn parse_secret(key: &[u8]) -> Result<SecretKey> {
     let mut parser = Parser::new("a secret", key);
-    let (tag, number) = (parser.byte()?, KeyNumber(parser.u32()?));
+    let tag = parser.byte()?;
+    let number = KeyNumber(parser.u32()?);
     match tag {
         0 => parser.end(SecretKey::Capability(number)),
         1 => parser.end(SecretKey::Receipt(number)),

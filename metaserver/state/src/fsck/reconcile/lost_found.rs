@@ -49,7 +49,8 @@ pub(super) fn open(txn: &mut Txn<'_>) -> OpResult<InodeId> {
     let dir = InodeId::new(slot, txn.number(SystemKey::NextInode(slot))? + ID_OFFSET);
     let (version, time) = (txn.version(), txn.time());
     let mut record = InodeRecord::new(FileKind::Directory, 0o700, Uid(0), Gid(0), version, time);
-    let (mut root, name) = (txn.referred_inode(InodeId::ROOT)?, numbered(NAME, attempt));
+    let mut root = txn.referred_inode(InodeId::ROOT)?;
+    let name = numbered(NAME, attempt);
     names::insert(txn, InodeId::ROOT, &mut root, &name, dir, &mut record)?;
     txn.put_inode(InodeId::ROOT, &mut root)?;
     txn.put_inode(dir, &mut record)?;
@@ -94,10 +95,8 @@ pub(super) fn move_removed(
     removed: &RemovedRecord,
     dir: InodeId,
 ) -> OpResult<Vec<u8>> {
-    let ((from, former, at), inode) = (
-        keys::parse_removed(old).map_err(OpError::Broken)?,
-        removed.inode,
-    );
+    let (from, former, at) = keys::parse_removed(old).map_err(OpError::Broken)?;
+    let inode = removed.inode;
     let key = |attempt| keys::removed(dir, &name_for(inode, former, attempt), at);
     let mut attempt = 0;
     while txn.get_bytes(Family::Removed, &key(attempt))?.is_some() {
@@ -116,7 +115,8 @@ pub(super) fn move_removed(
     if record.removed_name() == Some(old) {
         let parent = record.parent;
         if is_kept(parent) {
-            let (from, to) = (Place { parent, name: old }, Place { parent, name: &new });
+            let from = Place { parent, name: old };
+            let to = Place { parent, name: &new };
             names::entry::relocate(txn, from, to, inode, record.kind)?;
         }
         record.name = new;

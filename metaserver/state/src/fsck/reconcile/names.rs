@@ -119,7 +119,8 @@ impl Survey {
 
 impl Name {
     fn of(inode: InodeId, record: &InodeRecord) -> Name {
-        let (at, kind) = (Entry::new(record.parent, &record.name), record.kind);
+        let at = Entry::new(record.parent, &record.name);
+        let kind = record.kind;
         Name { at, inode, kind }
     }
 
@@ -157,7 +158,8 @@ pub(super) fn repair(states: &mut States<'_>, report: &mut Reconciliation) -> Re
     }
     // Of two inodes that claim one name, the later arrival gets it.
     survey.missing.sort_by_key(|(_, since)| Reverse(*since));
-    let (mut relinked, mut orphans) = (BTreeSet::new(), Vec::new());
+    let mut relinked = BTreeSet::new();
+    let mut orphans = Vec::new();
     for (name, _) in survey.missing {
         if states.status(name.at.parent)? == Status::Live && entry_at(states, &name.at)?.is_none() {
             name.add_entry(states)?;

@@ -29,7 +29,8 @@ pub(super) fn check(states: &States<'_>, report: &mut Reconciliation) -> Result<
         }
         let is_newer = map_state::epoch(state)? > map_state::epoch(first)?;
         let selection = Selection::Groups(unknown);
-        let (mut from, mut seen) = (None::<Vec<u8>>, BTreeSet::new());
+        let mut from = None::<Vec<u8>>;
+        let mut seen = BTreeSet::new();
         loop {
             let (files, next) = files_using(state, &selection, from.as_deref(), &mut || true)?;
             for file in files.into_iter().filter(|file| file.kept != Kept::Unnamed) {

@@ -25,7 +25,8 @@ pub(super) fn delete_partial(states: &mut States<'_>, report: &mut Reconciliatio
             Ok(())
         })?;
     }
-    let (mut partial, mut suspects) = (BTreeSet::new(), Vec::new());
+    let mut partial = BTreeSet::new();
+    let mut suspects = Vec::new();
     for (&(dir, at), &shards) in &recorded {
         match states.inode(dir)?.filter(|_| shards.contains(dir.shard())) {
             Some(record) if shards.union(record.shadowed_by()) == shards => {}

@@ -50,7 +50,8 @@ pub(super) fn above(inode: InodeId, record: &InodeRecord) -> Option<InodeId> {
 
 impl<'a> States<'a> {
     pub fn open(shards: &'a [&'a dyn Kv], now: Nanos) -> Result<States<'a>> {
-        let (mut ends, mut started) = (Vec::new(), BTreeMap::new());
+        let mut ends = Vec::new();
+        let mut started = BTreeMap::new();
         for (shard, &state) in (0..).map(ShardId).zip(shards) {
             ends.push(Version(Txn::new(state).number(SystemKey::LastVersion)?));
             if map_state::epoch(state)? != Epoch::ZERO {
@@ -133,7 +134,9 @@ impl<'a> States<'a> {
     /// An inode and the directories [`above`] it, each as its own shard records it. The list ends before a missing record
     /// or a repetition.
     pub fn ancestry(&self, inode: InodeId) -> Result<Vec<(InodeId, InodeRecord)>> {
-        let (mut found, mut seen, mut next) = (Vec::new(), BTreeSet::new(), Some(inode));
+        let mut found = Vec::new();
+        let mut seen = BTreeSet::new();
+        let mut next = Some(inode);
         while let Some(at) = next.filter(|at| seen.insert(*at))
             && let Some(record) = self.inode(at)?
         {

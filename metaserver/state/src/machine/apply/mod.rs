@@ -179,8 +179,9 @@ impl Machine {
         }
         rejections.end_entry(&mut txn)?;
         txn.set_number(SystemKey::LastVersion, last.0);
-        let (snapshots, topology, shard) =
-            (txn.known_snapshots(), txn.topology.clone(), txn.shard_state);
+        let snapshots = txn.known_snapshots();
+        let topology = txn.topology.clone();
+        let shard = txn.shard_state;
         let delegations = (txn.level() > FeatureLevel::V1).then(|| Arc::clone(&txn.delegations));
         let batch = self.finish(txn, last, rejections)?;
         *self.snapshots() = snapshots;
@@ -201,7 +202,8 @@ impl Machine {
 
 impl Apply for Machine {
     fn apply(&self, base: &dyn KvRead, entry: &[u8]) -> Result<(Batch, Bytes)> {
-        let (entry, mut rejections) = (Entry::decode(entry)?, Rejections::default());
+        let entry = Entry::decode(entry)?;
+        let mut rejections = Rejections::default();
         loop {
             match self.attempt(base, &entry, &mut rejections) {
                 Ok(applied) => return Ok(applied),

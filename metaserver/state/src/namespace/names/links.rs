@@ -183,7 +183,8 @@ pub fn relocate(
 }
 
 fn links_across_shards(inode: InodeId, record: &InodeRecord) -> OpError {
-    let (file, shard) = (Subject::of(record), inode.shard());
+    let file = Subject::of(record);
+    let shard = inode.shard();
     let text = format!(
         "{file} is stored in shard {shard}, and can have several names only in directories of that \
          shard: copy it instead"

@@ -61,7 +61,8 @@ impl Link {
     /// A file's first name in `parent` or in a directory with a greater id.
     fn first_from(txn: &Txn<'_>, inode: InodeId, parent: InodeId) -> OpResult<Option<Link>> {
         let from = keys::name(inode, parent, b"");
-        let (to, mut found) = (after_prefix(&keys::inode(inode)), None);
+        let to = after_prefix(&keys::inode(inode));
+        let mut found = None;
         txn.scan::<NameRecord>(Family::Names, &from, to.as_deref(), |key, record| {
             let (_, parent, name) = keys::parse_name(key)?;
             found = Some(Link {
@@ -208,7 +209,8 @@ fn scan(txn: &mut Txn<'_>, start: Vec<u8>, until: u64, charge: Charge) -> OpResu
     {
         txn.see_names(1);
         let (dir, _) = keys::parse_dentry(&cursor).map_err(OpError::Broken)?;
-        let (end, mut entry) = (after_prefix(&keys::inode(dir)), None);
+        let end = after_prefix(&keys::inode(dir));
+        let mut entry = None;
         txn.scan::<DentryRecord>(Family::Dentries, &cursor, end.as_deref(), |key, dentry| {
             cursors.push([key, &[0]].concat());
             entry = Some(dentry);

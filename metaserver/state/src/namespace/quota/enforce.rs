@@ -98,7 +98,8 @@ pub(crate) fn check_part(txn: &mut Txn<'_>, steps: &[Step]) -> OpResult<()> {
 
 /// The effect of the pending changes on every limit above them.
 pub(crate) fn demands(txn: &mut Txn<'_>) -> OpResult<Vec<Demand>> {
-    let (pending, mut demands) = (pending(txn), Vec::new());
+    let pending = pending(txn);
+    let mut demands = Vec::new();
     for (dir, directory) in quotas_above(txn, pending)? {
         for (unit, limit) in directory.limits() {
             let is_short = directory.is_short(txn, dir, unit, limit)?;

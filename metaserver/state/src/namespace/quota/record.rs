@@ -51,7 +51,8 @@ pub(crate) fn indexed_after(
     after: InodeId,
     limit: usize,
 ) -> Result<Vec<InodeId>> {
-    let (from, to) = ([&key(after)[..], &[0]].concat(), after_prefix(PREFIX));
+    let from = [&key(after)[..], &[0]].concat();
+    let to = after_prefix(PREFIX);
     let mut found = Vec::new();
     try_scan(state, Family::System, &from, to.as_deref(), |key, _| {
         let id = key[PREFIX.len()..].try_into().map(u64::from_be_bytes);
@@ -68,7 +69,8 @@ pub(crate) fn indexed_after(
 
 /// A directory or shadow and all above it. The last is `/`, unless one of them was removed.
 pub(crate) fn ancestry(state: &dyn KvRead, dir: InodeId) -> Result<Vec<(InodeId, InodeRecord)>> {
-    let (mut found, mut next) = (Vec::new(), Some(dir));
+    let mut found = Vec::new();
+    let mut next = Some(dir);
     while let Some(dir) = next.filter(|dir| !hidden::is_hidden(*dir))
         && let Some(record) = load::<InodeRecord>(state, Family::Inodes, &keys::inode(dir))?
     {

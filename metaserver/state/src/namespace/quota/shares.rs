@@ -37,7 +37,8 @@ impl Share {
     /// The step that gives a shard this share: a `SetQuota` that is local to it. A client's `SetQuota` always becomes
     /// a [`Step::Shadowed`] instead.
     pub fn step(self, shard: ShardId) -> Step {
-        let (dir, change) = (self.dir, self.unit.set(self.amount));
+        let dir = self.dir;
+        let change = self.unit.set(self.amount);
         Step::Local {
             shard,
             session: SessionId::NONE,

@@ -101,7 +101,8 @@ pub fn make_in(
     mode: NewMode,
     complete: impl FnOnce(&mut InodeRecord),
 ) -> OpResult<OpReply> {
-    let (at, shard) = (Place { parent, name }, parent.shard());
+    let at = Place { parent, name };
+    let shard = parent.shard();
     let new = NewInode { shard, kind, mode };
     make_at(txn, actor, at, parent_record, new, complete)
 }

@@ -54,7 +54,8 @@ impl Access {
         inode: InodeId,
         old: &InodeRecord,
     ) -> OpResult<Access> {
-        let (caller, mut kept) = (actor.caller, Access::of(txn, inode, old)?);
+        let caller = actor.caller;
+        let mut kept = Access::of(txn, inode, old)?;
         if !caller.superuser {
             kept.mode = access::ownership(old).mode_without_privileges(caller);
         }

@@ -42,10 +42,8 @@ pub fn of(state: &dyn KvRead, inode: InodeId) -> Result<Option<WriteLease>> {
 
 /// A page of this shard's leases, by inode.
 pub(crate) fn page(state: &dyn KvRead, after: InodeId) -> Result<Vec<(InodeId, WriteLease)>> {
-    let (from, to) = (
-        key(InodeId(after.0.saturating_add(1))),
-        key(InodeId(u64::MAX)),
-    );
+    let from = key(InodeId(after.0.saturating_add(1)));
+    let to = key(InodeId(u64::MAX));
     let mut found = Vec::new();
     try_scan(state, Family::System, &from, Some(&to), |key, value| {
         let id = key

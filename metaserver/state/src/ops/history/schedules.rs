@@ -201,10 +201,8 @@ fn check_keep<'a>(
         Ok(rule) if Retention::level_of(keep) <= level => rule.count_max(),
         _ => 0,
     };
-    let (own, others) = (
-        count(keep),
-        others.map(count).fold(0, usize::saturating_add),
-    );
+    let own = count(keep);
+    let others = others.map(count).fold(0, usize::saturating_add);
     // A new snapshot is taken before the old one is dropped.
     let limit = SNAPSHOTS_PER_DIRECTORY_MAX - 1;
     if own.saturating_add(others) <= limit {
@@ -227,7 +225,8 @@ pub fn change(
     (dir, number): (InodeId, Version),
     change: ScheduleChange,
 ) -> OpResult<OpReply> {
-    let (key, is_admin) = (keys::snapshot(dir, number), actor.caller.superuser);
+    let key = keys::snapshot(dir, number);
+    let is_admin = actor.caller.superuser;
     // The record outlasts a removed directory.
     if change == ScheduleChange::Remove
         && is_admin

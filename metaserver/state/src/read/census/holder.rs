@@ -52,7 +52,9 @@ impl<'a> Lookup<'a> {
             _ => self.directory(file.parent)?,
         };
         if file.links > 1 && holder != Holder::Live {
-            let (state, prefix, mut names) = (self.state, keys::inode(inode), 0);
+            let state = self.state;
+            let prefix = keys::inode(inode);
+            let mut names = 0;
             let to = after_prefix(&prefix);
             try_scan(state, Family::Names, &prefix, to.as_deref(), |key, _| {
                 holder = holder.min(self.directory(keys::parse_name(key)?.1)?);

@@ -94,7 +94,8 @@ impl Census {
     /// # Errors
     /// The state cannot be read.
     pub fn step(&mut self, state: &dyn KvRead, records: usize) -> Result<Option<Usage>> {
-        let (mut lookup, mut scanned) = (Lookup::new(state), 0);
+        let mut lookup = Lookup::new(state);
+        let mut scanned = 0;
         while let Some(phase) = Phase::ALL.get(self.phase).copied() {
             let (family, prefix) = phase.records();
             let to = after_prefix(&prefix);
@@ -123,7 +124,8 @@ impl Census {
     }
 
     fn chunk(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
-        let (id, record) = (keys::parse_chunk(key)?, ChunkRecord::from_bytes(value)?);
+        let id = keys::parse_chunk(key)?;
+        let record = ChunkRecord::from_bytes(value)?;
         let pool = self.pools.entry(id.0).or_default();
         match record.references {
             0 => pool.garbage += u64::from(record.len_per_member()),

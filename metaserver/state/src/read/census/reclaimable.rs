@@ -120,7 +120,8 @@ impl Query<'_> {
     }
 
     fn retained(&self, from: Option<Chunk>) -> Result<Page> {
-        let (listed, mut page) = (gc::unreferenced(self.state, from)?, Page::default());
+        let listed = gc::unreferenced(self.state, from)?;
+        let mut page = Page::default();
         for chunk in listed.chunks {
             let members = self.members(chunk);
             if members > 0
@@ -147,7 +148,9 @@ impl Query<'_> {
         let mut txn = Txn::new(self.state);
         txn.load_level()?;
         txn.load_shard()?;
-        let (mut page, mut entries, mut records) = (Page::default(), Vec::new(), 0);
+        let mut page = Page::default();
+        let mut entries = Vec::new();
+        let mut records = 0;
         let to = after_prefix(&keys::expiries());
         try_scan(self.state, Family::System, from, to.as_deref(), |key, _| {
             if entries.len() == ENTRIES_MAX || records >= RECORDS_MAX {
@@ -202,7 +205,8 @@ impl Query<'_> {
 
     /// Walks a deleted file or tree.
     fn contents(&self, txn: &mut Txn<'_>, top: InodeId) -> Result<Contents> {
-        let (mut contents, mut lookup) = (Contents::default(), Lookup::new(self.state));
+        let mut contents = Contents::default();
+        let mut lookup = Lookup::new(self.state);
         let mut pending = vec![top];
         while contents.records < RECORDS_MAX
             && let Some(inode) = pending.pop()

@@ -32,10 +32,8 @@ impl Probed {
     /// Records an extent.
     pub(super) fn mark(&mut self, bytes: Range<u64>, holder: Holder) {
         self.unseen = self.unseen.saturating_sub(bytes.end - bytes.start);
-        let (from, to) = (
-            self.probes_before(bytes.start),
-            self.probes_before(bytes.end),
-        );
+        let from = self.probes_before(bytes.start);
+        let to = self.probes_before(bytes.end);
         for (index, word) in (0u64..).zip(&mut self.held[holder as usize]) {
             let below =
                 |probe: u64| ((1u128 << probe.saturating_sub(index * 64).min(64)) - 1) as u64;
@@ -65,7 +63,8 @@ impl Probed {
         let rest = PROBES - live - undelete - snapshots - garbage;
         // Extents that went during the pass were mostly replaced, by chunks that are too new to be counted.
         let replaced = scale(self.unseen, PROBES, self.len).min(rest);
-        let (live, rest) = (live + replaced, rest - replaced);
+        let live = live + replaced;
+        let rest = rest - replaced;
         let (overwritten, garbage) = match live + undelete + snapshots {
             0 => (0, PROBES),
             _ => (rest + garbage, 0),
@@ -99,7 +98,8 @@ impl Sample {
     }
 
     pub(super) fn offer(&mut self, key: Key, record: &ChunkRecord) {
-        let (len, seed) = (u64::from(record.len), hash_of(key.1));
+        let len = u64::from(record.len);
+        let seed = hash_of(key.1);
         let priority = (len << 32) / ((seed >> 32) + 1);
         if priority <= self.threshold {
             return;

@@ -65,7 +65,9 @@ impl Reader<'_> {
         let limit = (query.limit as usize).clamp(1, LISTED_KEYS_MAX);
         let (prefix, from) = (query.name_prefix.as_slice(), query.from.as_slice());
         let mut open = vec![Cursor::open(self.state, top, &[], prefix, from)?];
-        let (mut visits, mut len, mut remote) = (0, 0, Vec::new());
+        let mut visits = 0;
+        let mut len = 0;
+        let mut remote = Vec::new();
         while let Some(cursor) = open.last_mut() {
             let Some((key, dentry)) = cursor.pop(self.state)? else {
                 open.pop();
@@ -153,7 +155,8 @@ impl Reader<'_> {
     /// Describes inodes that have remote entries, from the first on, until the reply is full.
     pub(super) fn key_entries(&self, inodes: &[InodeId], xattr: &[u8]) -> Result<Vec<KeyEntry>> {
         check_xattr(xattr)?;
-        let (mut entries, mut len) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut len = 0;
         for inode in inodes.iter().take(LISTED_KEYS_MAX) {
             let entry = self.key_entry(Vec::new(), *inode, &self.inode(*inode)?, xattr)?;
             len += entry.xattr.as_ref().map_or(0, Vec::len);

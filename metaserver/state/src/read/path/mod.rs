@@ -245,7 +245,8 @@ impl Reader<'_> {
             }
             self.check(at.inode, &at.record, AccessMask::SEARCH)
                 .map_err(|error| error.context(format!("'{}'", quoted(walk.whole))))?;
-            let (name, end) = (step.name.to_vec(), step.end);
+            let name = step.name.to_vec();
+            let end = step.end;
             let may_be_missing = step.is_last && last == Last::Parent;
             walk.advance(end);
             if name == b"." || name == b".." {
@@ -268,7 +269,8 @@ impl Reader<'_> {
                     let way = Way::Missing(name);
                     return Ok(Reached::Here(End { at, way }));
                 }
-                let (name, dir) = (quoted(&name), shown(&at.record));
+                let name = quoted(&name);
+                let dir = shown(&at.record);
                 let why = format!("there is no '{name}' in directory {dir}");
                 return Err(walk.refusal(Code::NotFound, &why));
             };
@@ -286,7 +288,8 @@ impl Reader<'_> {
             if is_absolute(&record.target) {
                 let inode = InodeId::ROOT;
                 let root = self.named(inode).map_err(|error| {
-                    let (path, target) = (quoted(walk.whole), quoted(&record.target));
+                    let path = quoted(walk.whole);
+                    let target = quoted(&record.target);
                     error.context(format!("'{path}' resolves to '{target}'"))
                 })?;
                 let Some(record) = root else {

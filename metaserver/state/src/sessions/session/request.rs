@@ -70,7 +70,8 @@ impl Request {
 
     /// Caches the answer to a new request, and returns it encoded.
     pub(crate) fn conclude(&self, txn: &mut Txn<'_>, answer: &Answer) -> Result<Bytes> {
-        let (session, number) = (self.session, self.number);
+        let session = self.session;
+        let number = self.number;
         let encoded = Bytes::from(codec::encode(answer));
         match answer {
             Ok(_) => record(txn, session, number, self.body_hash, &encoded)?,

@@ -153,7 +153,8 @@ fn is_as_expected(txn: &mut Txn<'_>, expectation: &Expectation) -> OpResult<bool
             len,
             unchanged_since,
         } => {
-            let (start, end) = (offset.0, offset.0.saturating_add(*len));
+            let start = offset.0;
+            let end = offset.0.saturating_add(*len);
             match txn.find_inode(*inode)? {
                 Some(file) => {
                     txn.unchanged_since(*inode, &file, Span { start, end }, *unchanged_since)?

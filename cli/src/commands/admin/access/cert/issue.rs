@@ -228,7 +228,8 @@ impl Issue {
 
     /// Prints a summary, or the file's `text` if there is no output file.
     fn report(&self, context: &Context, identity: &Identity, text: &str) -> Result<()> {
-        let (name, validity) = (identity.name(), identity.credential().validity());
+        let name = identity.name();
+        let validity = identity.credential().validity();
         let mut fields = json!({
             "cluster": name.cluster.to_string(),
             "role": name.role.as_str(),

@@ -27,7 +27,8 @@ impl ReplaceCa {
     /// The current CA's file is unusable, or the new one exists or cannot be written.
     pub fn run(self, context: &Context) -> Result<()> {
         let new = Authority::load(&self.authority)?.replacement(SystemTime::now())?;
-        let (out, cluster) = (self.out.display(), new.cluster().to_string());
+        let out = self.out.display();
+        let cluster = new.cluster().to_string();
         ensure!(
             self.out.symlink_metadata().is_err(),
             "{out} already exists: all metaservers need the same new CA, so use that file, or choose another with --out"

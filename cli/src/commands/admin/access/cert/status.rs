@@ -99,7 +99,8 @@ impl Report {
 
     fn text(&self) -> String {
         let mut table = Table::new(&["certificate", "expires", "renews", "state"], &[]);
-        let (expires, left) = (self.authority.expires_at, self.authority.describe(self.now));
+        let expires = self.authority.expires_at;
+        let left = self.authority.describe(self.now);
         table.row(vec!["authority".into(), local(expires), "-".into(), left]);
         for server in self.cluster.iter().flat_map(|cluster| &cluster.servers) {
             let note = if server.responds { "" } else { " (not responding)" };

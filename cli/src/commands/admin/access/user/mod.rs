@@ -266,7 +266,8 @@ impl Add {
     }
 
     async fn send(&self, client: &Client) -> Result<ClientFile> {
-        let (name, accounts) = (&self.name, client.accounts().await?);
+        let name = &self.name;
+        let accounts = client.accounts().await?;
         let default_uid =
             || user_ids::default_uid(&accounts, name, crate::os::account::uid_of(name));
         let uid = self.uid.unwrap_or_else(default_uid);

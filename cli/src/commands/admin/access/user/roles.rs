@@ -153,7 +153,9 @@ pub async fn list(context: &Context, client: &Client) -> Result<()> {
             .find(|user| user.uid == *uid)
             .map_or(uid.to_string(), |user| user.name.clone())
     };
-    let (mut lines, mut superusers, mut proxies) = (Vec::new(), Vec::new(), Vec::new());
+    let mut lines = Vec::new();
+    let mut superusers = Vec::new();
+    let mut proxies = Vec::new();
     for (uid, dirs) in &registry.roles.superusers {
         let mut paths = Vec::new();
         for dir in dirs {

@@ -33,7 +33,8 @@ struct Backups<'a> {
 
 /// The findings about the scheduled backups in `view`, and about the repositories in `named`.
 pub async fn check(context: &Context, view: Option<&View>, named: &[OsString]) -> Vec<Finding> {
-    let (mut findings, mut all) = (Vec::new(), Vec::new());
+    let mut findings = Vec::new();
+    let mut all = Vec::new();
     let is_same = |one: &OsStr, other: &OsStr| {
         Address::parse(one).absolute() == Address::parse(other).absolute()
     };
@@ -42,7 +43,8 @@ pub async fn check(context: &Context, view: Option<&View>, named: &[OsString]) -
             let Some(target) = schedule.plan.backup_target() else {
                 continue;
             };
-            let (path, target) = (escaped(path), OsStr::new(target));
+            let path = escaped(path);
+            let target = OsStr::new(target);
             let subject = format!("{path} in {}", escaped(target.as_encoded_bytes()));
             if schedule.paused {
                 let remedy = format!("run 'quarry schedule resume {path} {}'", schedule.number);

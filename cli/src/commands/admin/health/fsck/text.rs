@@ -28,7 +28,8 @@ fn replica(map: &ClusterMap, replica: &BadReplica) -> String {
         None => "(its placement group has too few disks)".to_owned(),
     };
     let len = replica.found_len.map_or(String::new(), |found| {
-        let (found, len) = (grouped(found.into()), grouped(replica.len.into()));
+        let found = grouped(found.into());
+        let len = grouped(replica.len.into());
         format!(", {found} of {len} bytes")
     });
     let outcome = match (replica.repaired, &replica.repair_error) {
@@ -36,7 +37,8 @@ fn replica(map: &ClusterMap, replica: &BadReplica) -> String {
         (false, Some(error)) => format!(": not repaired: {error}"),
         (false, None) => String::new(),
     };
-    let (kind, chunk) = (replica.kind.name(), replica.chunk);
+    let kind = replica.kind.name();
+    let chunk = replica.chunk;
     let what = match replica.fragment {
         Some(index) => format!("fragment {index}"),
         None => "replica".to_owned(),

@@ -97,7 +97,8 @@ async fn poll(client: &Client, device: Device) -> Result<Retirements> {
 }
 
 async fn wait_until_settled(client: &Client) -> Result<()> {
-    let (mut line, mut busy_at) = (ProgressLine::new(), Instant::now());
+    let mut line = ProgressLine::new();
+    let mut busy_at = Instant::now();
     loop {
         tokio::time::sleep(POLL_EVERY).await;
         let pools = client.status().await?.pools;

@@ -180,7 +180,8 @@ async fn run_under(
     supervisor: &mut Supervisor,
     signals: &mut Signals,
 ) -> Result<(Ending, Option<quarry_common::Error>)> {
-    let (mut lease, mut lost) = (lock.lease(), None);
+    let mut lease = lock.lease();
+    let mut lost = None;
     supervisor.send(Order::RunUntil(lease.borrow().safe_until));
     supervisor.send(Order::Start(lock.fence()));
     loop {

@@ -19,7 +19,8 @@ const SHARD_TIMEOUT: Duration = Duration::from_secs(6);
 /// Prints the transactions of the shards that answer, and an error for each of the others.
 pub(super) async fn run(context: &Context) -> Result<()> {
     let replies = context.ask(ask_all).await?;
-    let (mut listed, mut failures) = (Vec::new(), Failures::new(context.command));
+    let mut listed = Vec::new();
+    let mut failures = Failures::new(context.command);
     for (shard, reply) in replies {
         match reply {
             Ok(own) => listed.extend(own.into_iter().map(|transaction| (shard, transaction))),

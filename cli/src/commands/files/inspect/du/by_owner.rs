@@ -18,21 +18,17 @@ pub(super) async fn print(
     path: &RemotePath,
     list: &mut JsonList,
 ) -> Result<()> {
-    let (found, names) = (
-        client.usage_by_owner(path.bytes()).await?,
-        Owners::of(client).await?,
-    );
+    let found = client.usage_by_owner(path.bytes()).await?;
+    let names = Owners::of(client).await?;
     let mut shares = Vec::from_iter(found.shares);
     shares.sort_by_key(|(_, share)| Reverse(share.bytes));
     let mut table = Table::new(&["owner", "size", "files", "directories"], &[1, 2, 3]);
     let mut owners = Vec::new();
     for (uid, share) in shares {
-        let (user, bytes, files, directories) = (
-            names.user_name(uid),
-            share.bytes,
-            share.files,
-            share.directories,
-        );
+        let user = names.user_name(uid);
+        let bytes = share.bytes;
+        let files = share.files;
+        let directories = share.directories;
         owners.push(json!({ "uid": uid, "user": user, "bytes": bytes, "files": files, "directories": directories }));
         table.row(vec![
             user.unwrap_or(uid.to_string()),

@@ -89,14 +89,16 @@ impl Ls {
         paths: &[RemotePath],
         json: &mut JsonList,
     ) -> Result<()> {
-        let (flags, paths) = (&self.flags, &expand_at(client, &self.at, paths).await?);
+        let flags = &self.flags;
+        let paths = &expand_at(client, &self.at, paths).await?;
         let owners = if (flags.is_long() || context.json) && !flags.numeric {
             Some(Owners::of(client).await?)
         } else {
             None
         };
         let style = &flags.style(context, owners.as_ref());
-        let (mut files, mut directories) = (Vec::new(), Vec::new());
+        let mut files = Vec::new();
+        let mut directories = Vec::new();
         // The client for each operand, which may be in a snapshot.
         let mut clients: HashMap<Vec<u8>, Client> = HashMap::new();
         let found = for_each(context, paths, async |path| {
@@ -133,7 +135,8 @@ impl Ls {
             // The directories from the operand to the current one. With -L, a link can lead back to one of them.
             let mut ancestors = Vec::new();
             while let Some((line, depth)) = waiting.pop() {
-                let (dir, inode) = (line.path, line.attr.map(|attr| attr.inode));
+                let dir = line.path;
+                let inode = line.attr.map(|attr| attr.inode);
                 ancestors.truncate(depth);
                 if flags.dereference && inode.is_some() && ancestors.contains(&inode) {
                     failures.report(&anyhow!(

@@ -232,7 +232,8 @@ fn seconds(time: Nanos, digits: usize) -> String {
     if digits == 0 {
         return time.parts().0.to_string();
     }
-    let (sign, nanos) = (if time.0 < 0 { "-" } else { "" }, time.0.unsigned_abs());
+    let sign = if time.0 < 0 { "-" } else { "" };
+    let nanos = time.0.unsigned_abs();
     let fraction = format!("{:09}", nanos % 1_000_000_000);
     format!(
         "{sign}{}.{fraction:0<digits$.digits$}",

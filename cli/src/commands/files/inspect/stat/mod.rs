@@ -148,10 +148,8 @@ fn text(path: &[u8], attr: &Attr, target: Option<&[u8]>, owners: &Owners) -> Str
         ),
     );
     if matches!(attr.kind, FileKind::CharDevice | FileKind::BlockDevice) {
-        let (major, minor) = (
-            rustix::fs::major(attr.device),
-            rustix::fs::minor(attr.device),
-        );
+        let major = rustix::fs::major(attr.device);
+        let minor = rustix::fs::minor(attr.device);
         line("Device", format!("{major},{minor}"));
     }
     line("Modified", rfc3339(attr.mtime));

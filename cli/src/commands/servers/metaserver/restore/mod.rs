@@ -107,11 +107,9 @@ impl Restore {
         };
         let (settings, left_out) = origin.settings(&source.header, &address)?;
         let restored = Box::pin(recovery::restore(&source, &plan, &target.state()?)).await?;
-        let (header, mut value, mut described) = (
-            source.header.clone(),
-            source_json(&origin, &source, archive.as_ref()),
-            source_text(&origin, &source, archive.as_ref()),
-        );
+        let header = source.header.clone();
+        let mut value = source_json(&origin, &source, archive.as_ref());
+        let mut described = source_text(&origin, &source, archive.as_ref());
         drop(source);
         target.finish(&header, settings, &address, &restored)?;
 
@@ -247,7 +245,8 @@ fn source_text(origin: &Origin, source: &Source, archive: Option<&ArchiveReport>
 }
 
 fn next_steps(out: &Path, address: &Address, restored: &Restored, is_known: bool) -> String {
-    let (id, address) = (restored.server, address.text());
+    let id = restored.server;
+    let address = address.text();
     let mut text = format!(
         "\nrestored metaserver {id} at {address} as incarnation {}; start it with:\n  quarry metaserver run --config {}\n",
         restored.incarnation.number,

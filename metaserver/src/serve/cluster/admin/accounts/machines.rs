@@ -28,7 +28,8 @@ impl ClusterService {
         name: &str,
     ) -> Result<JoinToken> {
         self.check_admin(peer)?;
-        let (role, now) = (Some(Role::User), SystemTime::now());
+        let role = Some(Role::User);
+        let now = SystemTime::now();
         let token = JoinToken::create(&self.authority, self.voters(), role, now)?;
         let id = token.identity.name().id().to_owned();
         self.change_machine(name, MachineChange::SetToken(id))
@@ -41,7 +42,8 @@ impl ClusterService {
         peer: &Peer,
         claim: [u8; 16],
     ) -> Result<Enrolment> {
-        let (token, credential) = (peer.name.id(), peer.connection.peer_credential());
+        let token = peer.name.id();
+        let credential = peer.connection.peer_credential();
         let all = blocking(|| accounts::machines(&*self.kv))?;
         let has_token = |machine: &&Machine| {
             peer.name.role == Role::Join && machine.token.as_deref() == Some(token)

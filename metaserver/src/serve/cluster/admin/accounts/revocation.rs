@@ -84,7 +84,8 @@ impl ClusterService {
                 return self.end_revoked_sessions(name).await;
             }
             AccountChange::RevokeDataserver { id, .. } => {
-                let (map, now) = (self.map(), Instant::now());
+                let map = self.map();
+                let now = Instant::now();
                 if map.topology.servers.contains_key(id) {
                     self.health().handle_goodbye(&map, *id, now);
                     self.map_changed.notify_one();

@@ -91,7 +91,9 @@ impl ClusterService {
         let own = blocking(|| self.visible_schedules(&caller))?;
         let others = self.ask_other_shards::<DashboardReply>(Call::Schedules(caller), SHORT_CALL);
         let others = others.await?.into_iter().map(|(_, reply)| reply);
-        let (mut listed, mut is_partial, mut len) = (Vec::new(), false, 0);
+        let mut listed = Vec::new();
+        let mut is_partial = false;
+        let mut len = 0;
         for reply in [Ok(own)].into_iter().chain(others) {
             match reply {
                 Ok(DashboardReply::Schedules { schedules, more })

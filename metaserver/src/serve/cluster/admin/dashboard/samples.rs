@@ -65,7 +65,8 @@ fn latency(requests: &Histogram) -> Option<Latency> {
 
 /// Adds up rates instead of counts, because each dataserver has intervals of its own.
 fn sum_of(reports: &[Traffic]) -> Sample {
-    let (mut sample, mut requests) = (Sample::default(), Histogram::default());
+    let mut sample = Sample::default();
+    let mut requests = Histogram::default();
     for traffic in reports {
         let interval = Duration::from_millis(traffic.interval_ms);
         sample.read_bytes += rate(traffic.read_bytes, interval);

@@ -60,7 +60,8 @@ pub(crate) fn between(state: &dyn KvRead, since: Epoch, until: Epoch) -> Result<
     if since > until || until.0 - since.0 > EPOCHS {
         return Ok(None);
     }
-    let (mut all, mut count) = (Changes::default(), 0);
+    let mut all = Changes::default();
+    let mut count = 0;
     for epoch in (since.0..until.0).map(|before| Epoch(before).next()) {
         let record: Option<JournalRecord> = load(state, Family::System, &key(epoch))?;
         let Some(record) = record.filter(|record| record.epoch == epoch) else {

@@ -164,7 +164,8 @@ fn advance(
     step: Step,
 ) -> OpResult<()> {
     let pool = find(topology, id).map_err(OpError::Refused)?;
-    let (mut rules, mut redundancy) = (Rules::of(pool), pool.redundancy);
+    let mut rules = Rules::of(pool);
+    let mut redundancy = pool.redundancy;
     match step {
         Step::StopCrowding => rules.may_crowd = false,
         Step::RaiseMinMembers => {
@@ -231,7 +232,8 @@ fn set_classes(
         .disks
         .retain(|disk, _| topology.disks.contains_key(disk));
     for (id, class) in &classes.pools {
-        let (pool, disks) = (find(topology, *id)?, classes.disks_of(class));
+        let pool = find(topology, *id)?;
+        let disks = classes.disks_of(class);
         let old = Rules::of(pool);
         let new = Rules {
             disks: Some(&disks),

@@ -138,7 +138,8 @@ fn per_domain(
     redundancy: Redundancy,
     class: Option<&str>,
 ) -> Result<usize, String> {
-    let (domain, members) = (rules.domain, redundancy.members());
+    let domain = rules.domain;
+    let members = redundancy.members();
     if let (Some(class), Some([])) = (class, rules.disks) {
         return Err(format!(
             "no disk has the class '{class}': set 'class' in the dataservers' configuration ('quarry disk list' \

@@ -119,7 +119,8 @@ impl DeleteQueue {
         let Some(group) = self.group_of(chunk) else {
             return;
         };
-        let (queue, entry) = (self.groups.entry(group).or_default(), (at, chunk.1));
+        let queue = self.groups.entry(group).or_default();
+        let entry = (at, chunk.1);
         if queue.entries.is_empty() {
             self.new_groups.push(group);
         }
@@ -153,7 +154,8 @@ impl DeleteQueue {
         // If another leader sent the last page, its group starts over.
         let page_end = self.page_ends.remove(&disk);
         let page_end = page_end.filter(|end| from.is_some_and(|from| from.1 == end.1));
-        let (mut page, mut reads) = (ChunkPage::default(), 0);
+        let mut page = ChunkPage::default();
+        let mut reads = 0;
         let groups = Vec::from_iter(self.roles.get(&disk).into_iter().flatten().copied());
         for group in groups.iter().filter(|group| Some(**group) >= first) {
             let Some(queue) = self.groups.get_mut(group) else {

@@ -225,7 +225,8 @@ impl Simulation {
     fn delete_snapshot(&mut self) {
         if let Some(&at) = self.model.snapshots.keys().choose(&mut self.random) {
             self.model.snapshots.remove(&at);
-            let (dir, change) = (ROOT, SnapshotChange::Delete);
+            let dir = ROOT;
+            let change = SnapshotChange::Delete;
             self.as_client(Op::ChangeSnapshot { dir, at, change });
         }
     }

@@ -309,7 +309,8 @@ impl Simulation {
     fn ask(&mut self, disk: DiskId) {
         let chunks: Vec<ChunkId> = self.disks[&disk].iter().copied().collect();
         self.doom(&chunks);
-        let (map, doomed) = (self.world.map(), self.doomed());
+        let map = self.world.map();
+        let doomed = self.doomed();
         for (pool, chunk) in self.with_pools(&chunks) {
             let (_, row) = map.locate(pool, chunk).unwrap();
             if doomed.contains(&chunk) && !has_part(row, disk) {
@@ -457,7 +458,9 @@ impl Simulation {
 
 #[test]
 fn no_referenced_chunk_is_deleted_and_no_garbage_remains() {
-    let (mut doomed, mut referenced, mut splits) = (0, 0, 0);
+    let mut doomed = 0;
+    let mut referenced = 0;
+    let mut splits = 0;
     for seed in 0..60 {
         let mut simulation = Simulation::new(seed);
         for _ in 0..250 {

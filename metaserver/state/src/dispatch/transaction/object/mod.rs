@@ -110,7 +110,8 @@ impl Run<'_, '_> {
             return Err(OpError::refused(Code::Invalid, text));
         }
         let location = self.locate_object(&put.path, put.expected)?;
-        let (names, depth) = (put.path.names(), location.above.len());
+        let names = put.path.names();
+        let depth = location.above.len();
         if let Some(entry) = &location.entry {
             let is_free = match entry.kind {
                 FileKind::File => location.is_object,
@@ -133,7 +134,8 @@ impl Run<'_, '_> {
                 return Err(conflict(&names[..=depth], entry.kind));
             }
         }
-        let (mut parent, last) = (location.dir, names.len() - 1);
+        let mut parent = location.dir;
+        let last = names.len() - 1;
         for name in &names[depth..last] {
             parent = self.make_directory(parent, name, put.umask)?;
             self.attach(parent, &[], &[(OBJECT_XATTR, IMPLICIT)])?;
@@ -265,7 +267,8 @@ impl Run<'_, '_> {
         let Some(entry) = location.entry.as_ref().filter(|_| location.is_last) else {
             return Ok(());
         };
-        let (names, mut dir) = (path.names(), location.dir);
+        let names = path.names();
+        let mut dir = location.dir;
         let name = names[location.above.len()];
         if entry.kind == FileKind::Directory && path.is_directory() && entry.size > 0 {
             recorder::record_occupied(self.txn, entry.inode, entry.size);

@@ -84,7 +84,9 @@ impl Run<'_, '_> {
         above: &InodeRecord,
         record: &InodeRecord,
     ) -> Result<bool> {
-        let (state, parent, dir) = (self.txn.state(), candidate.parent, candidate.dir);
+        let state = self.txn.state();
+        let parent = candidate.parent;
+        let dir = candidate.dir;
         let new = ownership(above).child(self.actor.caller, FileKind::Directory, 0o777);
         let inherited = acls::default(state, parent, above)?;
         let mut known_names_len = 0;
@@ -93,10 +95,8 @@ impl Run<'_, '_> {
                 known_names_len += name.len() + 1;
             }
         }
-        let (access, default) = (
-            acls::access(state, dir, record)?,
-            acls::default(state, dir, record)?,
-        );
+        let access = acls::access(state, dir, record)?;
+        let default = acls::default(state, dir, record)?;
         let has_usual_group = [new.gid, above.gid].contains(&record.gid);
         let is_as_from_mkdir = record.mode == new.masked(inherited.as_ref(), candidate.umask)
             && [new.uid, above.uid].contains(&record.uid)

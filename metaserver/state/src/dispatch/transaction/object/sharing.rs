@@ -50,7 +50,8 @@ fn has_other_writers(entries: &[Entry]) -> bool {
 
 /// Adds an entry for the owner of the parent if another user's directory would give that owner less.
 fn keep_owner(entries: &mut Vec<Entry>, above: &InodeRecord, creator: Uid) {
-    let (whose, may) = (Whose::User(above.uid), (above.mode >> 6) & 0o7);
+    let whose = Whose::User(above.uid);
+    let may = (above.mode >> 6) & 0o7;
     if creator != above.uid
         && entries.iter().all(|entry| entry.whose != whose)
         && entries.iter().any(|entry| entry.may & may != may)
@@ -138,7 +139,8 @@ impl Run<'_, '_> {
         let (bits, umask) = shared
             .as_ref()
             .map_or((0o777, umask), |shared| (shared.mode, 0));
-        let (name, mode) = (name.to_vec(), NewMode { bits, umask });
+        let name = name.to_vec();
+        let mode = NewMode { bits, umask };
         let made = super::attr_of(self.op(Op::Mkdir { parent, name, mode })?)?;
         if let Some(shared) = shared {
             if let Some(gid) = shared.gid.filter(|gid| *gid != made.gid) {

@@ -43,7 +43,8 @@ pub struct AccessChanges {
 impl Origin {
     pub async fn read(file: &Path, own: &Client) -> Result<Origin> {
         let found = ClientFile::find(Some(file))?;
-        let (here, there) = (own.file().cluster, found.1.cluster);
+        let here = own.file().cluster;
+        let there = found.1.cluster;
         ensure!(
             here != there,
             "--from names this cluster: give the other cluster's client file"
@@ -59,10 +60,8 @@ impl Origin {
         mirrors.retain(|mirror| [here, there].contains(&mirror.peer.cluster));
         let our_notes = Notes::read(own, &format!("accounts/{there}")).await?;
         let their_notes = Notes::read(&client, &format!("accounts/{here}")).await?;
-        let (ours, theirs) = (
-            Site::read(own, &mirrors).await?,
-            Site::read(&client, &mirrors).await?,
-        );
+        let ours = Site::read(own, &mirrors).await?;
+        let theirs = Site::read(&client, &mirrors).await?;
         let is_merge = !our_notes.entries.is_empty();
         let shared = if is_merge { &our_notes } else { &their_notes };
         let grants = Comparison {
@@ -162,7 +161,8 @@ impl Origin {
         let removed: HashSet<_> = removed.map(|user| (&user.name, user.uid)).collect();
         let imported: HashSet<String> = plan.absent.drain(..).collect();
         for user in &self.ours.registry.accounts.users {
-            let (name, account) = (&user.name, grant(user, Right::Account));
+            let name = &user.name;
+            let account = grant(user, Right::Account);
             let was_theirs = imported.contains(name)
                 || removed.contains(&(name, user.uid))
                 || self.grants.shared.contains(&account);

@@ -57,7 +57,9 @@ pub struct Import {
 
 impl Import {
     pub async fn run(self, context: &Context, client: &Client) -> Result<()> {
-        let (registry, groups, named) = (client.registry().await?, self.groups, self.users);
+        let registry = client.registry().await?;
+        let groups = self.groups;
+        let named = self.users;
         let origin = match &self.from {
             Some(file) => Some(Box::pin(cluster::Origin::read(file, client)).await?),
             None => None,
@@ -134,12 +136,10 @@ impl Import {
             "failures": failures,
         });
         let start = if self.dry_run { "dry run; " } else { "" };
-        let (added, updated, removed, groups) = (
-            plan.added.len(),
-            plan.updated.len(),
-            removed.len(),
-            plan.groups.len(),
-        );
+        let added = plan.added.len();
+        let updated = plan.updated.len();
+        let removed = removed.len();
+        let groups = plan.groups.len();
         report(
             context,
             &json,
@@ -189,7 +189,8 @@ async fn import(client: &Client, plan: &Plan) -> Result<()> {
     }
     let mut rest = plan.added.iter().chain(&plan.updated).peekable();
     while rest.peek().is_some() {
-        let (mut users, mut len) = (Vec::new(), 0);
+        let mut users = Vec::new();
+        let mut len = 0;
         while len < BATCH_LEN
             && let Some(user) = rest.next()
         {

@@ -121,7 +121,8 @@ impl Search<'_> {
     }
 
     fn candidates(&self) -> BTreeMap<&String, Source> {
-        let (accounts, mut names) = (&self.registry.accounts, BTreeMap::new());
+        let accounts = &self.registry.accounts;
+        let mut names = BTreeMap::new();
         let is_ordinary = |user: &&User| !user.admin && !accounts.is_gateway(&user.name);
         let ordinary = accounts.users.iter().filter(is_ordinary);
         names.extend(ordinary.map(|user| (&user.name, Source::Cluster)));
@@ -144,7 +145,8 @@ impl Search<'_> {
     }
 
     fn find_users(&self) -> Found {
-        let (mut found, mut users) = (Found::default(), BTreeMap::new());
+        let mut found = Found::default();
+        let mut users = BTreeMap::new();
         for (name, source) in self.candidates() {
             let failure = match user(name) {
                 Ok(Some(user)) if source == Source::Listing && !self.is_member(&user) => {

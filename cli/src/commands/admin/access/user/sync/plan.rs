@@ -36,8 +36,9 @@ impl Plan {
     }
 
     pub fn new(registry: &Registry, found: &Found) -> Plan {
-        let (accounts, imported, mut plan) =
-            (&registry.accounts, &registry.imported, Plan::default());
+        let accounts = &registry.accounts;
+        let imported = &registry.imported;
+        let mut plan = Plan::default();
         let foreign = plan.add_groups(registry, found);
         let by_name: HashMap<&str, &User> = accounts
             .users

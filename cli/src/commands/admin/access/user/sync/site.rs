@@ -53,7 +53,8 @@ impl Site {
     pub async fn read(client: &Client, mirrors: &[Mirror]) -> Result<Site> {
         let keys = client.limited_keyring(None).await?.changed;
         let (keyring, limits) = keys.context("the cluster sent no keys")?;
-        let (registry, mut subtrees) = (client.registry().await?, HashMap::new());
+        let registry = client.registry().await?;
+        let mut subtrees = HashMap::new();
         let dirs: BTreeSet<InodeId> = registry
             .roles
             .superusers

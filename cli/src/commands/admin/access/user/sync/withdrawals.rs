@@ -43,7 +43,8 @@ impl Origin {
             add("superuser rights", self.narrower_subtrees(user).await?);
             add("proxy rights", self.narrower_proxy(user));
             for group in self.lost_groups(user) {
-                let (object, users) = (format!("the group {group}"), vec![user.name.clone()]);
+                let object = format!("the group {group}");
+                let users = vec![user.name.clone()];
                 add(&object, Some(AccountChange::RemoveMembers { group, users }));
             }
         }
@@ -115,7 +116,8 @@ impl Origin {
     fn narrower_proxy(&self, user: &User) -> Option<AccountChange> {
         let [ours, theirs] =
             [&self.ours, &self.theirs].map(|site| site.registry.roles.proxies.get(&user.uid));
-        let (ours, theirs) = (ours?, theirs.cloned().unwrap_or_default());
+        let ours = ours?;
+        let theirs = theirs.cloned().unwrap_or_default();
         let mut rule = ours.clone();
         if ours.everyone || !theirs.everyone {
             rule.users

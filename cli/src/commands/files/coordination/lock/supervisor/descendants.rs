@@ -35,7 +35,8 @@ pub(super) fn list(spared: &[Pid]) -> Vec<Pid> {
             (!spared.contains(&pid)).then_some((pid, parent, is_zombie))
         })
         .collect();
-    let (mut parents, mut live) = (vec![getpid()], Vec::new());
+    let mut parents = vec![getpid()];
+    let mut live = Vec::new();
     while let Some(current) = parents.pop() {
         for (pid, _, is_zombie) in all.extract_if(.., |(_, parent, _)| *parent == current) {
             parents.push(pid);

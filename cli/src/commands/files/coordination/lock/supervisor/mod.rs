@@ -89,7 +89,8 @@ impl Supervisor {
     /// The process cannot be created.
     pub fn start(command: Command, variable: &str) -> Result<Supervisor> {
         let (socket, other_end) = UnixStream::pair()?;
-        let (origin, unrelated) = (Instant::now(), descendants::list(&[]));
+        let origin = Instant::now();
+        let unrelated = descendants::list(&[]);
         descendants::adopt_orphans()?;
         // SAFETY: there is no other thread, so the child inherits no lock that is held.
         let forked = unsafe { libc::fork() };
