@@ -33,7 +33,7 @@ pub use values::{counter, duration, retention, size, time, typed};
 pub use deprecated::given_file;
 pub use error::{Code, Error, Kind, Result};
 #[doc(hidden)]
-pub use runtime::{invariant, machine, memory, sync, test_hooks, threads};
+pub use runtime::{computer, invariant, memory, sync, test_hooks, threads};
 #[doc(hidden)]
 pub use values::{filter, pattern, repository};
 #[doc(hidden)]

@@ -5,8 +5,8 @@ use crate::disk::directory::watchdog::is_busy;
 use crate::node::caller::Caller;
 use crate::node::{Node, call_peer, unix_seconds};
 use bytes::Bytes;
+use quarry_common::computer::ComputerId;
 use quarry_common::ids::{OpenNumber, ServerId};
-use quarry_common::machine::MachineId;
 use quarry_common::net::Peer;
 use quarry_common::sync::lock;
 use quarry_common::token::{Access, Capability};
@@ -147,7 +147,7 @@ async fn probe_server(node: &Node, caller: Caller, capability: &Capability) -> S
         unix_seconds(),
     );
     ServerProbe {
-        machine: MachineId::current(),
+        machine: ComputerId::current(),
         host_name: node.probes.host_name.get().cloned(),
         refusal: admitted
             .and(node.membership.check_lease())

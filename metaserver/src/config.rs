@@ -1,12 +1,12 @@
 //! The metaserver's TOML configuration, and the seed from which a new cluster is bootstrapped.
 
 use crate::shards::commit::Protocol;
+use quarry_common::computer::Computer;
 use quarry_common::config::values;
 use quarry_common::ids::{ClusterId, PoolId, ServerId};
 use quarry_common::limits::{
     CHUNK_LEN_MAX, DELETE_GRACE, DOWN_AFTER, PG_COUNT_MAX, REPLICAS_MAX, SESSION_LEASE,
 };
-use quarry_common::machine::Machine;
 use quarry_common::map::{FailureDomain, Pool, Redundancy};
 use quarry_common::wire::meta::User;
 use quarry_common::{Code, Error, Result};
@@ -210,7 +210,7 @@ impl MetaserverConfig {
 
     /// The memory and threads for the state.
     pub(crate) fn store_sizes(&self) -> Sizes {
-        let default = Sizes::of(Machine::current());
+        let default = Sizes::of(Computer::current());
         let bytes = |mib: u64| (mib as usize).saturating_mul(1 << 20);
         Sizes {
             cache_len: bytes(self.cache_mib),
@@ -303,7 +303,7 @@ fn default_archive_log() -> bool {
 }
 
 fn default_cache_mib() -> u64 {
-    Sizes::of(Machine::current()).cache_len as u64 >> 20
+    Sizes::of(Computer::current()).cache_len as u64 >> 20
 }
 
 fn default_out_after_seconds() -> u64 {

@@ -11,8 +11,8 @@ use super::ids::{BlobId, PackId};
 use super::keys::Keys;
 use super::record;
 use bytes::Bytes;
+use quarry_common::computer::Computer;
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::machine::Machine;
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use zstd::bulk::{Compressor, Decompressor};
@@ -184,7 +184,7 @@ impl PackBuilder {
 
     /// Whether the pack is ready to upload.
     pub fn is_full(&self) -> bool {
-        let len_full = Machine::current().share(LEN_FULL, MEMORY_PARTS);
+        let len_full = Computer::current().share(LEN_FULL, MEMORY_PARTS);
         self.len >= len_full.max(SHORT_LEN) || self.slots.len() >= SLOTS_FULL
     }
 

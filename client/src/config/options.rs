@@ -1,7 +1,7 @@
 //! Options of a connection: timeouts, memory limit, pool and caching.
 
+use quarry_common::computer::Computer;
 use quarry_common::ids::PoolId;
-use quarry_common::machine::Machine;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ impl Default for Options {
             data_deadline: Duration::from_secs(300),
             pool: None,
             host: None,
-            memory_max: Machine::current().buffers(256 << 20, 8),
+            memory_max: Computer::current().buffers(256 << 20, 8),
             disk_cache: None,
             same_host_reads: true,
             access_times: true,

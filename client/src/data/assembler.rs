@@ -1,8 +1,8 @@
 //! Assembles the contents of a file: splits writes into ranges at multiples of 64 MiB or into
-//! [stripes](super::stripes), keeps several ranges in flight, and collects their extents in order. It can also coalesce
+//! [spread chunks](super::spreading), keeps several ranges in flight, and collects their extents in order. It can also coalesce
 //! short, scattered writes into shared chunks.
 
-use super::stripes::{Candidate, STRIPE_LEN_MIN, Stripes};
+use super::spreading::{Candidate, SPREAD_LEN_MIN, SpreadChunks};
 use super::writer::{Flush, RangeWriter, WrittenPart};
 use crate::data::DataLink;
 use crate::transport::SyncFuture;
@@ -24,7 +24,7 @@ use std::time::Instant;
 const ENDED_MAX: usize = 32;
 const ENDED_LEN_MAX: u64 = 3 * CHUNK_LEN_MAX as u64;
 
-/// The limit on durable stripes that wait for an earlier one.
+/// The limit on durable spread chunks that wait for an earlier one.
 const OVERTAKERS_MAX: usize = 96;
 
 /// The longest write that is coalesced. Merging skips longer extents, so they keep chunks that an overwrite frees.
@@ -45,7 +45,7 @@ pub struct Assembler {
     shard: ShardId,
     current: Option<Current>,
     coalesced: Coalesced,
-    stripes: Stripes,
+    spread_chunks: SpreadChunks,
     /// The longest range that is stored inline.
     inline_max: usize,
     /// The file offset at which the last range before a commit ended.
@@ -226,7 +226,7 @@ impl Assembler {
             shard,
             current: None,
             coalesced: Coalesced::default(),
-            stripes: Stripes::default(),
+            spread_chunks: SpreadChunks::default(),
             inline_max: INLINE_LEN_MAX,
             committed_end: None,
             ended: VecDeque::new(),
@@ -251,7 +251,7 @@ impl Assembler {
             let (from, end) = (current.base + current.taken, current.base + current.len);
             let is_sequential = self.committed_end.replace(end) == Some(from);
             let grows = (expects_more || is_sequential)
-                && !all.stripes.is_active()
+                && !all.spread_chunks.is_active()
                 && end - from > SMALL_CHUNK_LEN_MAX as u64
                 && window_of(from) == window_of(end);
             if let Some(writer) = current.writer.as_ref().filter(|_| grows) {
@@ -291,13 +291,13 @@ impl Assembler {
                     .current
                     .as_ref()
                     .is_some_and(|current| current.base + current.len == offset);
-                if continues && offset.is_multiple_of(STRIPE_LEN_MIN) {
-                    self.end_stripe().await?;
+                if continues && offset.is_multiple_of(SPREAD_LEN_MIN) {
+                    self.end_spread_chunk().await?;
                 }
                 if !continues || offset.is_multiple_of(CHUNK_LEN_MAX.into()) {
                     self.end_range().await?;
                 }
-                let space = STRIPE_LEN_MIN - offset % STRIPE_LEN_MIN;
+                let space = SPREAD_LEN_MIN - offset % SPREAD_LEN_MIN;
                 let piece = bytes.split_to(space.min(bytes.len() as u64) as usize);
                 let current = self.current.get_or_insert_with(|| Current {
                     base: offset,
@@ -316,14 +316,14 @@ impl Assembler {
         })
     }
 
-    /// Ends the current range if it should be a stripe, and returns whether it has.
-    pub(crate) async fn end_stripe(&mut self) -> Result<bool> {
-        let is_stripe = self.cut_stripe().is_some();
-        if is_stripe {
+    /// Ends the current range if it should be a spread chunk, and returns whether it has.
+    pub(crate) async fn end_spread_chunk(&mut self) -> Result<bool> {
+        let is_spread = self.cut_spread_chunk().is_some();
+        if is_spread {
             self.end_range().await?;
-            self.stripes.wait_for_capacity(&self.link).await;
+            self.spread_chunks.wait_for_capacity(&self.link).await;
         }
-        Ok(is_stripe)
+        Ok(is_spread)
     }
 
     /// Moves the ranges that have ended to a new assembler.
@@ -336,8 +336,8 @@ impl Assembler {
         }
     }
 
-    /// Makes the current range a stripe, if it should end here.
-    fn cut_stripe(&mut self) -> Option<()> {
+    /// Makes the current range a spread chunk, if it should end here.
+    fn cut_spread_chunk(&mut self) -> Option<()> {
         let current = self.current.as_ref()?;
         let writer = current.writer.as_ref()?;
         let (held, unsent) = writer.backlog();
@@ -348,7 +348,7 @@ impl Assembler {
             unsent,
             age: current.began.elapsed(),
         };
-        writer.set_stripe(self.stripes.cut(&self.link, &range)?);
+        writer.set_spread_chunk(self.spread_chunks.cut(&self.link, &range)?);
         Some(())
     }
 
@@ -405,13 +405,14 @@ impl Assembler {
         };
         match current.writer.take() {
             Some(writer) => {
-                // The rest after the last stripe must be able to leave a slow pipeline too.
-                if self.stripes.is_active()
-                    && !writer.is_stripe()
-                    && (STRIPE_LEN_MIN / 4..=STRIPE_LEN_MIN).contains(&current.len)
-                    && let Some(stripe) = self.stripes.add(&self.link, writer.backlog().0)
+                // The rest after the last spread chunk must be able to leave a slow pipeline too.
+                if self.spread_chunks.is_active()
+                    && !writer.is_spread()
+                    && (SPREAD_LEN_MIN / 4..=SPREAD_LEN_MIN).contains(&current.len)
+                    && let Some(spread_chunk) =
+                        self.spread_chunks.add(&self.link, writer.backlog().0)
                 {
-                    writer.set_stripe(stripe);
+                    writer.set_spread_chunk(spread_chunk);
                 }
                 self.push(current.take(writer.end()));
             }
@@ -422,8 +423,8 @@ impl Assembler {
                     .push(Written::Inline(current.base, current.inline));
             }
         }
-        // Stripes that have overtaken a slower one hold no data.
-        let overtakers = if self.stripes.is_active() { OVERTAKERS_MAX } else { 0 };
+        // Spread chunks that have overtaken a slower one hold no data.
+        let overtakers = if self.spread_chunks.is_active() { OVERTAKERS_MAX } else { 0 };
         let durable = self
             .ended
             .iter()
@@ -471,9 +472,9 @@ impl Assembler {
         Ok(count > 0)
     }
 
-    /// Whether stripes are in flight.
+    /// Whether spread chunks are in flight.
     pub(crate) fn is_striping(&self) -> bool {
-        self.stripes.is_active()
+        self.spread_chunks.is_active()
     }
 
     /// Sends the coalesced writes, and collects the oldest ranges as far as they are durable.

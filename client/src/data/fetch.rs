@@ -3,7 +3,7 @@
 
 use super::disk_cache::whole_blocks;
 use super::fragments::scheme_of;
-use super::paths::read_queue::{Turn, Unit};
+use super::paths::read_queue::{DiskShare, ReadUnit};
 use super::same_host::ChunkFile;
 use crate::data::chunk_range::ChunkRange;
 use crate::data::paths::IoKind;
@@ -133,10 +133,10 @@ impl DataLink {
                 known.is_none_or(|(bad_rounds, _)| *bad_rounds < ROUNDS_OF_BAD)
             });
             let stall_timeout = stall_timeout_in(round);
-            let mut turn = if round == 0 && range.ticket.is_some() {
+            let mut share = if round == 0 && range.ticket.is_some() {
                 Box::pin(tokio::time::timeout_at(
                     deadline.into(),
-                    self.take_turn(range, &mut sources),
+                    self.take_share(range, &mut sources),
                 ))
                 .await
                 .unwrap_or(None)
@@ -152,7 +152,7 @@ impl DataLink {
                     }
                     failed.push((disk, error));
                 };
-                let turn = turn.take();
+                let share = share.take();
                 let asked = source.disk;
                 let attempt = async {
                     let (disk, answer) = self
@@ -173,7 +173,7 @@ impl DataLink {
                 let ended = tokio::select! {
                     biased;
                     ended = attempt => Ok(ended),
-                    Some(faster) = async { Some(turn.as_ref()?.overtaken().await) } => Err(faster),
+                    Some(faster) = async { Some(share.as_ref()?.overtaken().await) } => Err(faster),
                 };
                 let (disk, done) = match ended {
                     Ok(Some(ended)) => ended,
@@ -188,8 +188,8 @@ impl DataLink {
                         continue;
                     }
                 };
-                if let Some(turn) = turn.filter(|_| disk == asked && done.is_ok()) {
-                    turn.finish();
+                if let Some(share) = share.filter(|_| disk == asked && done.is_ok()) {
+                    share.finish();
                 }
                 let done = done.and_then(|()| check_whole(range, &mut have));
                 match done {
@@ -259,7 +259,11 @@ impl DataLink {
 
     /// Waits until a replica has capacity for a unit of a long read, and puts it first. A distant link needs all units
     /// in flight at once.
-    async fn take_turn(&self, range: &ChunkRange, sources: &mut [Source]) -> Option<Turn<'_>> {
+    async fn take_share(
+        &self,
+        range: &ChunkRange,
+        sources: &mut [Source],
+    ) -> Option<DiskShare<'_>> {
         let ticket = range.ticket.filter(|_| !self.is_distant())?;
         // Work that was placed beside its data stays off the network.
         let has_local = sources.iter().any(|source| source.is_sound && source.here);
@@ -268,15 +272,15 @@ impl DataLink {
             .filter(|source| source.is_sound && source.here == has_local)
             .map(|source| (source.disk, source.here))
             .collect();
-        let unit = Unit {
+        let unit = ReadUnit {
             chunk: range.chunk,
             offset: range.offset,
             len: range.len,
             replicas,
         };
-        let (disk, turn) = self.read_queue.turn(ticket, unit).await?;
+        let (disk, share) = self.read_queue.wait_for_disk(ticket, unit).await?;
         sources.sort_by_key(|source| source.disk != disk);
-        Some(turn)
+        Some(share)
     }
 
     /// Records a read failure of a disk, unless the cause is an outdated cluster map or an expired capability.

@@ -10,8 +10,8 @@ use crate::data::retry_window::RetryWindow;
 use crate::data::same_host::SameHost;
 use crate::data::send_turns::{SendTurn, SendTurns};
 use crate::data::space_wait::SpaceWait;
+use crate::data::spreading::{self, SPREAD_LEN_MIN};
 use crate::data::staging::StagingLimits;
-use crate::data::stripes::{self, STRIPE_LEN_MIN};
 use crate::data::trailer_cache::TrailerCache;
 use crate::data::trouble::{REPORT_WITHIN, Reports};
 use crate::data::unacknowledged::Unacknowledged;
@@ -100,7 +100,7 @@ pub struct SharedLink {
     pub(super) reports: Mutex<Reports>,
     send_turns: SendTurns,
     pub(super) write_queue: WriteQueue,
-    pub(super) stripe_memory: Arc<Semaphore>,
+    pub(super) spread_memory: Arc<Semaphore>,
     pub(super) unacknowledged: Arc<Unacknowledged>,
     /// One permit per chunk that may stay open after a commit.
     pub(super) open_chunks: Semaphore,
@@ -180,7 +180,7 @@ impl DataLink {
             reports: Mutex::default(),
             send_turns: SendTurns::default(),
             write_queue: WriteQueue::default(),
-            stripe_memory: stripes::memory(),
+            spread_memory: spreading::memory(),
             unacknowledged: Unacknowledged::new(options.memory_max),
             open_chunks: Semaphore::new(OPEN_CHUNKS_MAX),
             staging: StagingLimits::default(),
@@ -383,7 +383,7 @@ impl DataLink {
         deadline: Instant,
     ) -> Result<Target> {
         let small = capacity.is_none();
-        let is_long = capacity >= Some(STRIPE_LEN_MIN as u32 / 2);
+        let is_long = capacity >= Some(SPREAD_LEN_MIN as u32 / 2);
         let mut map = self.map.get();
         let pool = self.written_pool(&map).ok_or_else(|| {
             let text = "the cluster has no pool yet: start its dataservers";

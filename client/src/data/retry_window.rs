@@ -1,5 +1,5 @@
 //! Limits how many chunks a client sends again at once after dataservers have refused them as overloaded, or
-//! after stripes have timed out.
+//! after spread chunks have timed out.
 //!
 //! A stream carries its data before it is admitted, so each refusal costs the dataserver almost as much as a write. With
 //! a backoff alone, a thousand writers keep it busy with refusals.

@@ -8,9 +8,9 @@ use self::pings::Pings;
 use super::MetaLink;
 use super::cache::{Capacity, InvalidationHandler, Phase, SharedCache};
 use crate::transport::{InvalidationStream, Peer};
+use quarry_common::computer::Computer;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::{INVALIDATION_LEASE, INVALIDATION_PING_INTERVAL};
-use quarry_common::machine::Machine;
 use quarry_common::retry::Backoff;
 use quarry_common::task::{self, BoxFuture};
 use quarry_common::test_hooks;
@@ -50,7 +50,7 @@ pub(crate) async fn maintain(meta: Arc<MetaLink>, handler: Arc<dyn InvalidationH
     let cache = &meta.cache;
     cache.handler.get_or_init(|| handler.clone());
     let hook = test_hooks::value("CACHED_NAMES").map(|count| count.parse().expect("a number"));
-    cache.entries_mut().capacity = hook.map_or(Capacity::of(Machine::current()), Capacity);
+    cache.entries_mut().capacity = hook.map_or(Capacity::of(Computer::current()), Capacity);
     cache.is_enabled.store(true, Ordering::Relaxed);
     let mut backoff = REOPEN_BACKOFF;
     loop {

@@ -1,6 +1,6 @@
 //! Sizes caches and buffers by the memory that this process may use.
 
-use super::machine::Machine;
+use super::computer::Computer;
 use std::fs;
 use std::path::Path;
 
@@ -30,9 +30,9 @@ fn requested() -> Option<u64> {
     (mib > 0).then(|| mib.saturating_mul(1 << 20))
 }
 
-/// [`Machine::share`] of this machine.
+/// [`Computer::share`] of this machine.
 pub fn share(wanted: u64, parts: u64) -> u64 {
-    Machine::current().share(wanted, parts)
+    Computer::current().share(wanted, parts)
 }
 
 /// The lowest limit of the cgroups that `groups` lists, and of their ancestors. In a container, `mount` may show only

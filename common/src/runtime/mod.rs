@@ -1,10 +1,10 @@
 //! The infrastructure of a process: tasks, workers, queues, buffers, logs and request timing.
 
+#[doc(hidden)]
+pub mod computer;
 pub mod fair_queue;
 #[doc(hidden)]
 pub mod invariant;
-#[doc(hidden)]
-pub mod machine;
 #[doc(hidden)]
 pub mod memory;
 pub mod read_buffers;

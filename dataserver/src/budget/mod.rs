@@ -9,8 +9,8 @@ pub use disk::DiskBudget;
 
 use crate::node::Node;
 use crate::node::caller::Caller;
+use quarry_common::computer::Computer;
 use quarry_common::ids::DiskId;
-use quarry_common::machine::Machine;
 use quarry_common::sync::lock;
 use quarry_common::wire::data::{BudgetClaim, DataReply};
 use quarry_common::wire::meta::workers::SharedUsage;
@@ -198,7 +198,7 @@ pub(crate) fn set_usage(node: &Node, totals: &[SharedUsage]) {
             .copied()
             .unwrap_or_default()
     };
-    let cores = Machine::current().cores;
+    let cores = Computer::current().cores;
     for (disk, keys) in keys(node) {
         let [device, machine] = keys.map(total);
         node.budgets

@@ -23,10 +23,10 @@ use crate::repair::stats::RepairStats;
 use crate::repair::throttle::RepairThrottle;
 use crate::repair::verify_queue::VerifyQueue;
 use crate::scrub::orders::ScrubLink;
+use quarry_common::computer::Computer;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{ClusterId, ServerId};
 use quarry_common::limits::BULK_STREAMS_MAX;
-use quarry_common::machine::Machine;
 use quarry_common::net::Dial;
 use quarry_common::net::Peer;
 use quarry_common::sync::lock;
@@ -51,8 +51,8 @@ const READ_STREAMS_MAX: usize = 2 * BULK_STREAMS_MAX as usize;
 const REPAIR_STREAMS_MAX: usize = 64;
 
 /// Limit on concurrent conversions to erasure coding. Each holds up to 128 MiB, and all get a sixteenth of the memory.
-fn conversions_max(machine: Machine) -> usize {
-    (machine.memory / 16 / (128 << 20)).clamp(2, 32) as usize
+fn conversions_max(computer: Computer) -> usize {
+    (computer.memory / 16 / (128 << 20)).clamp(2, 32) as usize
 }
 
 /// The timeout for the next member's small write: longer than a slow sync, shorter than the
@@ -60,8 +60,8 @@ fn conversions_max(machine: Machine) -> usize {
 const SMALL_WRITE_WAIT: Duration = Duration::from_secs(10);
 
 /// The factor for the limits on clients' chunk streams. A dozen disks cannot serve more.
-fn stream_scale(machine: Machine) -> usize {
-    machine.scale().min(4)
+fn stream_scale(computer: Computer) -> usize {
+    computer.scale().min(4)
 }
 
 /// The state that all parts of a running dataserver share.
@@ -146,12 +146,12 @@ impl Node {
             disks,
             dial,
             files,
-            write_streams: Semaphore::new(WRITE_STREAMS_MAX * stream_scale(Machine::current())),
-            read_streams: Semaphore::new(READ_STREAMS_MAX * stream_scale(Machine::current())),
-            repair_streams: Semaphore::new(REPAIR_STREAMS_MAX * stream_scale(Machine::current())),
+            write_streams: Semaphore::new(WRITE_STREAMS_MAX * stream_scale(Computer::current())),
+            read_streams: Semaphore::new(READ_STREAMS_MAX * stream_scale(Computer::current())),
+            repair_streams: Semaphore::new(REPAIR_STREAMS_MAX * stream_scale(Computer::current())),
             users: users::Users::default(),
             confirms: Semaphore::new(CONFIRMS_MAX),
-            conversions: Semaphore::new(conversions_max(Machine::current())),
+            conversions: Semaphore::new(conversions_max(Computer::current())),
             pace: RepairThrottle::default(),
             queues,
             moves: Default::default(),
@@ -177,7 +177,7 @@ impl Node {
 
     /// Whether idle chunk writes should make way for others.
     pub(crate) fn is_short_of_streams(&self) -> bool {
-        let limit = WRITE_STREAMS_MAX * stream_scale(Machine::current());
+        let limit = WRITE_STREAMS_MAX * stream_scale(Computer::current());
         limit - self.write_streams.available_permits() > IDLE_STREAMS_MAX
     }
 
@@ -259,6 +259,6 @@ mod tests {
 
     #[test]
     fn a_large_machine_serves_more_streams() {
-        assert_eq!([Machine::SMALL, Machine::LARGE].map(stream_scale), [1, 4]);
+        assert_eq!([Computer::SMALL, Computer::LARGE].map(stream_scale), [1, 4]);
     }
 }

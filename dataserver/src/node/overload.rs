@@ -6,9 +6,9 @@
 use super::caller::Caller;
 use super::disks::Disks;
 use quarry_common::Result;
+use quarry_common::computer::Computer;
 use quarry_common::fair_queue::{Capacity, ClientId, FairQueue, Permit, Refusals};
 use quarry_common::ids::DiskId;
-use quarry_common::machine::Machine;
 use quarry_common::sync::lock;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -109,7 +109,7 @@ fn new_queue(owner: &str, work: &'static str, slots: usize, refusals: &Refusals)
 impl ClientQueues {
     /// Creates the queues of a dataserver with these disks.
     pub fn new(disks: &Disks, refusals: &Refusals) -> ClientQueues {
-        let slots = OPEN_STREAM_SLOTS * super::stream_scale(Machine::current());
+        let slots = OPEN_STREAM_SLOTS * super::stream_scale(Computer::current());
         let streams = |work| new_queue("the dataserver", work, slots, refusals);
         let queues = ClientQueues {
             read_streams: streams("chunk reads"),

@@ -3,7 +3,7 @@
 use crate::auth::Network;
 use crate::auth::kerberos::Principal;
 use crate::sasl::Protection;
-use quarry_common::machine::Machine;
+use quarry_common::computer::Computer;
 use quarry_common::{Code, Error, Result};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -115,7 +115,7 @@ pub struct Simple {
 
 /// Resource limits for one peer and for all together. Start from [`Limits::default`].
 ///
-/// On a large machine, the defaults for all together are up to eight times those given here.
+/// On a large computer, the defaults for all together are up to eight times those given here.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Limits {
@@ -143,13 +143,13 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Limits {
-        Limits::of(Machine::current())
+        Limits::of(Computer::current())
     }
 }
 
 impl Limits {
-    fn of(machine: Machine) -> Limits {
-        let scale = machine.scale();
+    fn of(computer: Computer) -> Limits {
+        let scale = computer.scale();
         Limits {
             connections: 4_096 * scale,
             connections_per_address: 1_024,
@@ -191,12 +191,12 @@ mod tests {
 
     #[test]
     fn the_limits_follow_the_machine() {
-        let of = |machine| {
-            let limits = Limits::of(machine);
+        let of = |computer| {
+            let limits = Limits::of(computer);
             limits.check().unwrap();
             (limits.connections, limits.calls, limits.response_memory)
         };
-        assert_eq!(of(Machine::SMALL), (4_096, 512, 128 << 20));
-        assert_eq!(of(Machine::LARGE), (32_768, 4_096, 1 << 30));
+        assert_eq!(of(Computer::SMALL), (4_096, 512, 128 << 20));
+        assert_eq!(of(Computer::LARGE), (32_768, 4_096, 1 << 30));
     }
 }

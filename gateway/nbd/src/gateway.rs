@@ -3,7 +3,7 @@
 use crate::config::MEMORY_MAX;
 use crate::exports::Exports;
 use crate::tls::Tls;
-use quarry_common::machine::Machine;
+use quarry_common::computer::Computer;
 use quarry_common::task::Stop;
 use quarry_monitor::gateway::Metrics;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ impl Gateway {
             tls,
             write_through,
             memory: Arc::new(Semaphore::new(
-                Machine::current().buffers(MEMORY_MAX.into(), 4) as usize,
+                Computer::current().buffers(MEMORY_MAX.into(), 4) as usize,
             )),
             failed_closes: AtomicUsize::new(0),
             metrics: Metrics::new(),

@@ -1,6 +1,6 @@
 //! The settings of a gateway.
 
-use quarry_common::machine::Machine;
+use quarry_common::computer::Computer;
 use quarry_common::wire::meta::account::SecretKey;
 use quarry_common::{Code, Error, Result};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -80,7 +80,7 @@ pub struct CertificateFiles {
 
 /// Resource limits for one client and for all together. Start from [`Limits::default`].
 ///
-/// On a large machine, the defaults for all together are up to eight times those given here.
+/// On a large computer, the defaults for all together are up to eight times those given here.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Limits {
@@ -103,19 +103,19 @@ pub struct Limits {
     /// How long a client may neither send nor receive in the middle of a body. Default: 60 s.
     pub stall_timeout: Duration,
     /// The bytes that all uploads and downloads share, besides a small buffer for each. Default: 256 MiB, or a
-    /// quarter of the memory of the machine or cgroup if that is less.
+    /// quarter of the memory of the computer or cgroup if that is less.
     pub transfer_memory: u64,
 }
 
 impl Default for Limits {
     fn default() -> Limits {
-        Limits::of(Machine::current())
+        Limits::of(Computer::current())
     }
 }
 
 impl Limits {
-    fn of(machine: Machine) -> Limits {
-        let scale = machine.scale();
+    fn of(computer: Computer) -> Limits {
+        let scale = computer.scale();
         Limits {
             connections: 8_192 * scale,
             connections_per_address: 4_096,
@@ -126,7 +126,7 @@ impl Limits {
             handshake_timeout: Duration::from_secs(10),
             idle_timeout: Duration::from_secs(300),
             stall_timeout: Duration::from_secs(60),
-            transfer_memory: machine.buffers(256 << 20, 4),
+            transfer_memory: computer.buffers(256 << 20, 4),
         }
     }
 }
@@ -244,12 +244,12 @@ mod tests {
 
     #[test]
     fn the_limits_follow_the_machine() {
-        let of = |machine| {
-            let limits = Limits::of(machine);
+        let of = |computer| {
+            let limits = Limits::of(computer);
             assert_eq!(limits.problem(), None);
             (limits.connections, limits.requests, limits.transfer_memory)
         };
-        assert_eq!(of(Machine::SMALL), (8_192, 256, 256 << 20));
-        assert_eq!(of(Machine::LARGE), (65_536, 2_048, 2 << 30));
+        assert_eq!(of(Computer::SMALL), (8_192, 256, 256 << 20));
+        assert_eq!(of(Computer::LARGE), (65_536, 2_048, 2 << 30));
     }
 }

@@ -1,7 +1,7 @@
 //! Works out which servers share a machine, for the host labels and for the quorums of the metadata.
 
+use quarry_common::computer::ComputerId;
 use quarry_common::ids::ServerId;
-use quarry_common::machine::MachineId;
 use quarry_common::map::Topology;
 use quarry_common::wire::meta::faults::{Fault, FaultKind};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,8 +14,8 @@ const SEPARATOR: char = '@';
 #[derive(Debug, Default)]
 pub(crate) struct Machines {
     /// With the host name of each that has no configured label.
-    pub dataservers: BTreeMap<ServerId, (MachineId, Option<String>)>,
-    pub metaservers: BTreeMap<ServerId, MachineId>,
+    pub dataservers: BTreeMap<ServerId, (ComputerId, Option<String>)>,
+    pub metaservers: BTreeMap<ServerId, ComputerId>,
     /// The metaservers beside each dataserver when it last stopped. Its identity would not do, because a reboot changes it.
     last_beside: BTreeMap<ServerId, Vec<ServerId>>,
 }
@@ -61,7 +61,7 @@ impl Machines {
         self.dataservers.retain(|id, _| is_running(*id));
     }
 
-    fn ids(&self) -> impl Iterator<Item = MachineId> {
+    fn ids(&self) -> impl Iterator<Item = ComputerId> {
         self.dataservers
             .values()
             .map(|(id, _)| *id)
@@ -74,7 +74,7 @@ impl Machines {
 
     /// Returns the function that maps identities to machines. A cluster on a single kernel is a trial, in which
     /// containers stand for machines.
-    fn machine(&self) -> impl Fn(MachineId) -> u64 {
+    fn machine(&self) -> impl Fn(ComputerId) -> u64 {
         let is_real = self.has_several_kernels();
         move |id| if is_real { id.kernel } else { id.network }
     }
@@ -258,7 +258,7 @@ mod tests {
             (Machines::default(), cluster(servers.len() as u32).topology);
         for ((id, server), &(kernel, name)) in topology.servers.iter_mut().zip(servers) {
             (server.host, server.address) = (name.replace('=', ""), format!("10.0.0.{id}:7420"));
-            let machine = MachineId {
+            let machine = ComputerId {
                 kernel,
                 network: id.0.into(),
             };
@@ -337,7 +337,7 @@ mod tests {
             for (id, &kernel) in (1..).map(ServerId).zip(kernels) {
                 machines
                     .metaservers
-                    .insert(id, MachineId { kernel, network: 0 });
+                    .insert(id, ComputerId { kernel, network: 0 });
                 topology.metaservers.insert(id, format!("pod-{id}:7410"));
             }
             let faults =

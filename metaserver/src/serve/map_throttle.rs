@@ -3,7 +3,7 @@
 //! If hundreds of peers fetched megabytes at once, all would time out and start over, and Raft would starve. A page keeps
 //! its slot until it has been sent, so the rate adapts to the leader's CPU and network.
 
-use quarry_common::machine::Machine;
+use quarry_common::computer::Computer;
 use quarry_common::map::diff::{MapQuery, Scope};
 use quarry_common::net::Connection;
 use quarry_common::{Code, Error, Result, task};
@@ -37,7 +37,7 @@ impl MapThrottle {
     /// The throttles for clients and for dataservers. A client waits less: it occupies the request queue, and retries
     /// sooner than a heartbeat does.
     pub(super) fn pair() -> [MapThrottle; 2] {
-        let slots = SLOTS_MAX.min(2 * Machine::current().cores);
+        let slots = SLOTS_MAX.min(2 * Computer::current().cores);
         [100, 500].map(|wait| MapThrottle::new(slots, Duration::from_millis(wait)))
     }
 

@@ -1,8 +1,8 @@
 //! Session leases and the files that each session has open. This is soft state of the leader.
 
+use quarry_common::computer::Computer;
 use quarry_common::ids::{InodeId, SessionId};
 use quarry_common::limits::{SESSION_LEASE, SESSIONS_PER_CERTIFICATE_MAX};
-use quarry_common::machine::Machine;
 use quarry_common::version::FeatureLevel;
 use quarry_common::{Code, Error, Result};
 use std::collections::hash_map::Entry;
@@ -84,7 +84,7 @@ impl Leases {
             counts: HashMap::new(),
             refused_since: HashMap::new(),
             open: 0,
-            open_max: OPEN_INODES_IN_ALL_MAX * Machine::current().scale(),
+            open_max: OPEN_INODES_IN_ALL_MAX * Computer::current().scale(),
             openers: HashMap::new(),
         };
         for (session, certificate) in sessions {

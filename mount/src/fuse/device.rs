@@ -5,7 +5,7 @@ use crate::fs::FileSystem;
 use crate::restart::store::Buffer;
 use crate::state::MountState;
 use fuser::{Dispatcher, ReplyObserver};
-use quarry_common::machine::Machine;
+use quarry_common::computer::Computer;
 use quarry_common::sync::lock;
 use quarry_common::task::BoxFuture;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -25,8 +25,8 @@ use tokio_util::task::TaskTracker;
 
 /// The number of threads that read requests from the kernel. They handle requests that need not wait, and spawn tasks
 /// for the rest. Each has a buffer in the store, where the next process finds any number of them.
-fn reader_count(machine: Machine) -> usize {
-    2 * machine.scale()
+fn reader_count(computer: Computer) -> usize {
+    2 * computer.scale()
 }
 
 /// How often a stop checks whether threads and tasks have ended.
@@ -209,7 +209,7 @@ impl Device {
     /// Creates a device that is stopped.
     pub fn new(dispatcher: Dispatcher<FileSystem>, state: Arc<MountState>) -> Device {
         let buffers =
-            (0..reader_count(Machine::current())).map(|_| state.restart.store.add_buffer());
+            (0..reader_count(Computer::current())).map(|_| state.restart.store.add_buffer());
         Device(Arc::new(Shared {
             buffers: Mutex::new(buffers.collect()),
             dispatcher,
@@ -303,6 +303,9 @@ mod tests {
 
     #[test]
     fn a_large_machine_has_more_readers() {
-        assert_eq!([Machine::SMALL, Machine::LARGE].map(reader_count), [2, 16]);
+        assert_eq!(
+            [Computer::SMALL, Computer::LARGE].map(reader_count),
+            [2, 16]
+        );
     }
 }

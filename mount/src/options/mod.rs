@@ -4,8 +4,8 @@ pub mod settings;
 pub mod source;
 
 use crate::coherence::ttl::Ttl;
+use quarry_common::computer::Computer;
 use quarry_common::duration::parse_seconds;
-use quarry_common::machine::Machine;
 use quarry_common::size::parse_size;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -182,16 +182,16 @@ pub fn parse_memory(text: &str) -> Result<u64, String> {
 impl MountOptions {
     /// Memory in bytes for uncommitted writes and reads in progress.
     pub fn memory_max(&self) -> u64 {
-        self.memory_on(Machine::current())
+        self.memory_on(Computer::current())
     }
 
-    fn memory_on(&self, machine: Machine) -> u64 {
-        self.cache.unwrap_or(machine.buffers(MEMORY_MAX, 8))
+    fn memory_on(&self, computer: Computer) -> u64 {
+        self.cache.unwrap_or(computer.buffers(MEMORY_MAX, 8))
     }
 
     /// The memory for inodes beyond [`INODES_LEAST`]: a quarter of the amount above [`MEMORY_MAX`].
-    fn inodes_len(&self, machine: Machine) -> u64 {
-        let len = self.memory_on(machine).saturating_sub(MEMORY_MAX) / 4;
+    fn inodes_len(&self, computer: Computer) -> u64 {
+        let len = self.memory_on(computer).saturating_sub(MEMORY_MAX) / 4;
         match self.cache {
             Some(_) => len,
             // A takeover and the loss of the cache lease take longer with every inode.
@@ -201,12 +201,12 @@ impl MountOptions {
 
     /// The memory for file data.
     pub(crate) fn bytes_max(&self) -> u64 {
-        self.memory_max() - self.inodes_len(Machine::current())
+        self.memory_max() - self.inodes_len(Computer::current())
     }
 
     /// The limit on inodes that the kernel caches.
     pub(crate) fn inodes_max(&self) -> usize {
-        usize::try_from(INODES_LEAST + self.inodes_len(Machine::current()) / INODE_LEN)
+        usize::try_from(INODES_LEAST + self.inodes_len(Computer::current()) / INODE_LEN)
             .unwrap_or(usize::MAX)
     }
 
@@ -382,7 +382,7 @@ mod tests {
     #[test]
     fn the_cache_follows_the_machine_unless_it_is_set() {
         let mib = |options: MountOptions| {
-            [Machine::SMALL, Machine::LARGE]
+            [Computer::SMALL, Computer::LARGE]
                 .map(|on| (options.memory_on(on) >> 20, options.inodes_len(on) >> 20))
         };
         assert_eq!(mib(MountOptions::default()), [(256, 0), (2_048, 64)]);

@@ -40,7 +40,7 @@ pub fn set_hook(name: &str, value: &str) {
 
 /// Runs the main task of a simulation.
 pub fn block_on(main: impl Future<Output = ()>) {
-    quarry_common::machine::Machine::assume(quarry_common::machine::Machine::SMALL);
+    quarry_common::computer::Computer::assume(quarry_common::computer::Computer::SMALL);
     // At its usual pace, the verifier would take a third of the computing time.
     set_hook("VERIFY_SECONDS", "150");
     let runtime = runtime();

@@ -111,13 +111,13 @@ pub struct DiskCache {
 
 /// One MiB of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Unit {
+struct CacheUnit {
     pool: PoolId,
     chunk: ChunkId,
     number: u32,
 }
 
-impl Unit {
+impl CacheUnit {
     fn head(&self) -> [u8; ENTRIES_AT] {
         let mut head = [0; ENTRIES_AT];
         head[..16].copy_from_slice(MAGIC);
@@ -129,7 +129,7 @@ impl Unit {
 
     /// Returns the path of the cache file, such as `1a/1-0000000000007b1a-3`.
     fn path(&self, dir: &Path) -> PathBuf {
-        let Unit {
+        let CacheUnit {
             pool,
             chunk,
             number,
@@ -141,13 +141,13 @@ impl Unit {
 }
 
 /// Splits a range of a chunk into units, each with the start and end of the range within it.
-fn units(range: &ChunkRange) -> impl Iterator<Item = (Unit, u32, u32)> {
+fn units(range: &ChunkRange) -> impl Iterator<Item = (CacheUnit, u32, u32)> {
     let (pool, chunk) = (range.pool, range.chunk);
     let start = range.offset;
     let end = range.offset + range.len;
     (start / UNIT_LEN..end.div_ceil(UNIT_LEN)).map(move |number| {
         let base = number * UNIT_LEN;
-        let unit = Unit {
+        let unit = CacheUnit {
             pool,
             chunk,
             number,
@@ -361,7 +361,7 @@ impl DiskCache {
     }
 
     /// Writes part of a unit if the disk can spare the space. While warming, evicts other data for it.
-    fn store(&self, unit: Unit, start: u32, data: &[u8]) -> io::Result<()> {
+    fn store(&self, unit: CacheUnit, start: u32, data: &[u8]) -> io::Result<()> {
         // It may need a header and a new folder.
         let wanted = CacheSpace {
             bytes: (data.len() + 2 * BLOCKS_AT) as u64,
@@ -403,7 +403,7 @@ impl DiskCache {
         Ok(disk)
     }
 
-    fn write_unit(&self, unit: Unit, start: u32, data: &[u8]) -> io::Result<()> {
+    fn write_unit(&self, unit: CacheUnit, start: u32, data: &[u8]) -> io::Result<()> {
         let path = unit.path(&self.dir);
         let there = File::options().read(true).write(true).open(&path);
         if let Ok(file) = there
@@ -478,7 +478,7 @@ fn watch(cache: &Weak<DiskCache>) {
 }
 
 /// Returns whether a file's header matches its name.
-fn is_of(file: &File, unit: Unit) -> io::Result<bool> {
+fn is_of(file: &File, unit: CacheUnit) -> io::Result<bool> {
     let mut head = [0; ENTRIES_AT];
     match file.read_exact_at(&mut head, 0) {
         Ok(()) => Ok(head == unit.head()),
@@ -500,7 +500,7 @@ fn write_blocks(file: &File, start: u32, data: &[u8]) -> io::Result<()> {
 }
 
 /// Reads part of a unit, if all of its blocks are present and intact.
-fn read_unit(file: &File, unit: Unit, start: u32, end: u32) -> io::Result<Option<Bytes>> {
+fn read_unit(file: &File, unit: CacheUnit, start: u32, end: u32) -> io::Result<Option<Bytes>> {
     let mut head = [0; ENTRIES_AT + BLOCKS * ENTRY_LEN];
     let read = file.read_at(&mut head, 0)?;
     if read < head.len() || head[..ENTRIES_AT] != unit.head() {

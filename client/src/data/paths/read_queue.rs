@@ -49,7 +49,7 @@ impl Ticket {
 }
 
 /// A unit to read.
-pub struct Unit {
+pub struct ReadUnit {
     pub chunk: ChunkId,
     pub offset: u32,
     pub len: u32,
@@ -57,7 +57,7 @@ pub struct Unit {
     pub replicas: Vec<(DiskId, bool)>,
 }
 
-impl Unit {
+impl ReadUnit {
     fn run(&self) -> Option<(ChunkId, u32)> {
         Some((self.chunk, self.offset / RUN_LEN))
     }
@@ -76,7 +76,7 @@ struct Disk {
 type Assignment = (DiskId, u64);
 
 struct Entry {
-    unit: Unit,
+    unit: ReadUnit,
     assigned: Option<Assignment>,
     waiter: Option<oneshot::Sender<DiskId>>,
 }
@@ -107,7 +107,7 @@ fn current(disks: &HashMap<DiskId, Disk>, id: DiskId, now: Instant) -> Disk {
         .unwrap_or_default()
 }
 
-fn choose(disks: &HashMap<DiskId, Disk>, unit: &Unit, now: Instant) -> Option<(DiskId, Disk)> {
+fn choose(disks: &HashMap<DiskId, Disk>, unit: &ReadUnit, now: Instant) -> Option<(DiskId, Disk)> {
     let all = Vec::from_iter(
         unit.replicas
             .iter()
@@ -137,7 +137,7 @@ fn choose(disks: &HashMap<DiskId, Disk>, unit: &Unit, now: Instant) -> Option<(D
 
 impl State {
     /// Assigns the waiting units that `is_affected` selects, as far as their replicas have capacity.
-    fn dispatch(&mut self, is_affected: impl Fn(Ticket, &Unit) -> bool) {
+    fn dispatch(&mut self, is_affected: impl Fn(Ticket, &ReadUnit) -> bool) {
         let now = Instant::now();
         for (ticket, entry) in &mut self.units {
             if entry.assigned.is_none()
@@ -172,7 +172,11 @@ pub struct ReadQueue(Mutex<State>);
 
 impl ReadQueue {
     /// Waits until a replica has capacity for the unit. `None` if they are all stuck, or if the ticket is in use.
-    pub async fn turn(&self, ticket: Ticket, unit: Unit) -> Option<(DiskId, Turn<'_>)> {
+    pub async fn wait_for_disk(
+        &self,
+        ticket: Ticket,
+        unit: ReadUnit,
+    ) -> Option<(DiskId, DiskShare<'_>)> {
         let (waiter, mut assigned) = oneshot::channel();
         {
             let mut state = lock(&self.0);
@@ -189,14 +193,14 @@ impl ReadQueue {
             );
             state.dispatch(|other, _| other == ticket);
         }
-        let turn = Turn {
+        let share = DiskShare {
             load: self,
             ticket,
             is_done: false,
         };
         loop {
             if let Ok(disk) = timeout(STUCK_AFTER, &mut assigned).await {
-                return Some((disk.ok()?, turn));
+                return Some((disk.ok()?, share));
             }
             let latest = lock(&self.0)
                 .replicas(ticket)
@@ -208,13 +212,13 @@ impl ReadQueue {
 }
 
 /// A unit's share of a disk. Dropping it admits the next unit.
-pub struct Turn<'a> {
+pub struct DiskShare<'a> {
     load: &'a ReadQueue,
     ticket: Ticket,
     is_done: bool,
 }
 
-impl Turn<'_> {
+impl DiskShare<'_> {
     /// Records that the disk has delivered the unit.
     pub fn finish(mut self) {
         self.is_done = true;
@@ -248,7 +252,7 @@ impl Turn<'_> {
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for DiskShare<'_> {
     fn drop(&mut self) {
         let (state, now) = (&mut *lock(&self.load.0), Instant::now());
         if let Some(Entry {

@@ -1,4 +1,4 @@
-use super::read_queue::{ReadQueue, Ticket, Unit};
+use super::read_queue::{ReadQueue, ReadUnit, Ticket};
 use super::write_queue::WriteQueue;
 use super::{IoKind, Paths};
 use futures::FutureExt;
@@ -40,8 +40,8 @@ fn a_readable_disk_may_still_be_full_and_fail_writes() {
     }
 }
 
-fn unit(number: u32, disks: u32) -> Unit {
-    Unit {
+fn unit(number: u32, disks: u32) -> ReadUnit {
+    ReadUnit {
         chunk: ChunkId(1),
         offset: number << 20,
         len: 1 << 20,
@@ -53,14 +53,17 @@ fn unit(number: u32, disks: u32) -> Unit {
 async fn read(millis: [u64; 3]) -> Vec<usize> {
     let (load, disks) = (&ReadQueue::default(), &millis.map(Mutex::new));
     join_all((0..60).map(|number| async move {
-        let (disk, turn) = load.turn(Ticket::next(), unit(number, 3)).await.unwrap();
+        let (disk, share) = load
+            .wait_for_disk(Ticket::next(), unit(number, 3))
+            .await
+            .unwrap();
         let serving = async {
             let disk = disks[disk.0 as usize].lock().await;
             sleep(Duration::from_millis(*disk)).await;
         };
         tokio::select! {
-            () = serving => turn.finish(),
-            faster = turn.overtaken() => return faster.0 as usize,
+            () = serving => share.finish(),
+            faster = share.overtaken() => return faster.0 as usize,
         }
         disk.0 as usize
     }))
@@ -97,16 +100,16 @@ async fn a_hard_disk_reads_whole_runs() {
 #[tokio::test(start_paused = true)]
 async fn cancelled_and_stuck_units_block_no_others() {
     let load = ReadQueue::default();
-    let turn = || load.turn(Ticket::next(), unit(0, 1));
-    let stuck = turn().await.unwrap();
-    assert!(turn().now_or_never().is_none());
-    assert!(turn().await.is_none());
+    let share = || load.wait_for_disk(Ticket::next(), unit(0, 1));
+    let stuck = share().await.unwrap();
+    assert!(share().now_or_never().is_none());
+    assert!(share().await.is_none());
     drop(stuck);
-    assert!(turn().now_or_never().flatten().is_some());
+    assert!(share().now_or_never().flatten().is_some());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stripe_moves_only_if_later_ones_overtake_it_and_a_member_finishes_none() {
+async fn a_spread_chunk_moves_only_if_later_ones_overtake_it_and_a_member_finishes_none() {
     for (others, moves) in [(None, false), (Some([1, 2]), false), (Some([2, 3]), true)] {
         let load = WriteQueue::default();
         let slow = load.begin(&[DiskId(1), DiskId(2)]);
@@ -114,7 +117,7 @@ async fn a_stripe_moves_only_if_later_ones_overtake_it_and_a_member_finishes_non
             let members = members.map(DiskId);
             let other = load.begin(&members);
             sleep(Duration::from_millis(500)).await;
-            other.finish_stripe(4 << 20);
+            other.finish_spread_chunk(4 << 20);
         }
         assert_eq!(
             timeout(Duration::from_secs(60), slow.overtaken(|| Some(4 << 20)))

@@ -33,7 +33,7 @@ const LEAD_MAX: f64 = 3.0;
 /// A lead of one chunk adds this many chunks to a disk's load. A chunk in flight on a server with one disk adds two.
 const LEAD_CHUNKS: f64 = 4.0;
 
-/// A later stripe has overtaken one only if it began after this part of the other's time.
+/// A later spread chunk has overtaken one only if it began after this part of the other's time.
 const HEAD_START_PARTS: u32 = 8;
 
 #[derive(Default)]
@@ -41,7 +41,7 @@ struct Disk {
     chunks: u32,
     /// The chunks per weight that it has taken beyond other disks. A file is finished when its busiest disk is.
     lead: f64,
-    /// The stripes that it would have finished since its last one, at the pace of the other disks.
+    /// The spread chunks that it would have finished since its last one, at the pace of the other disks.
     missed: f64,
     /// Those that it sends on to another member.
     forwarded: u32,
@@ -77,11 +77,11 @@ impl Share {
 #[derive(Default)]
 struct State {
     disks: HashMap<DiskId, Disk>,
-    /// The rate of all stripes together, and that of one.
+    /// The rate of all spread chunks together, and that of one.
     total: Throughput,
     single: Throughput,
     finished_at: Option<Instant>,
-    /// The latest start of a stripe that has finished.
+    /// The latest start of a spread chunk that has finished.
     newest_finished: Option<Instant>,
 }
 
@@ -90,7 +90,7 @@ struct State {
 pub struct WriteQueue(Mutex<State>);
 
 impl WriteQueue {
-    /// The recent rates of all stripes together and of a single one, in bytes per second.
+    /// The recent rates of all spread chunks together and of a single one, in bytes per second.
     pub fn rates(&self) -> Option<(f64, f64)> {
         let state = lock(&self.0);
         state.total.rate().zip(state.single.rate())
@@ -177,8 +177,8 @@ pub struct Pipeline<'a> {
 }
 
 impl Pipeline<'_> {
-    /// Records that a stripe of `len` bytes is durable. The time of any other chunk depends on its source.
-    pub fn finish_stripe(&self, len: u64) {
+    /// Records that a spread chunk of `len` bytes is durable. The time of any other chunk depends on its source.
+    pub fn finish_spread_chunk(&self, len: u64) {
         let (mut state, now) = (lock(&self.load.0), Instant::now());
         let since = state
             .finished_at
@@ -198,8 +198,8 @@ impl Pipeline<'_> {
         }
     }
 
-    /// Completes when later stripes have overtaken this one by far, and a member has finished none meanwhile. `len`
-    /// returns its length, if it is a stripe.
+    /// Completes when later spread chunks have overtaken this one by far, and a member has finished none meanwhile. `len`
+    /// returns its length, if it is a spread chunk.
     pub async fn overtaken(&self, len: impl Fn() -> Option<u64>) {
         sleep(SLOW_AFTER).await;
         while !len().is_some_and(|len| self.blame(len)) {
@@ -293,7 +293,7 @@ mod tests {
         let queue = WriteQueue::default();
         let _late = queue.begin(&[DiskId(0)]);
         for _ in 0..10 {
-            queue.begin(&[DiskId(1)]).finish_stripe(4 << 20);
+            queue.begin(&[DiskId(1)]).finish_spread_chunk(4 << 20);
         }
         let _prompt = queue.begin(&[DiskId(1)]);
         let costs = queue.costs(&topology);

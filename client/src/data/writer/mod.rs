@@ -10,7 +10,7 @@ mod small;
 
 use self::core::{Core, Durable, HELD_MAX, Part, Plan};
 use self::retry::RetryPolicy;
-use crate::data::stripes::Stripe;
+use crate::data::spreading::SpreadChunk;
 use crate::data::unacknowledged::Share;
 use crate::data::{DataLink, Target};
 use crate::meta::session::ranges::OpenChunk;
@@ -35,11 +35,11 @@ use tokio::task::JoinHandle;
 /// [`with_stall_timeout`]). It exceeds the time a dataserver needs to flush everything in flight to a slow disk.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same for the acknowledgement of a stripe. The buffers of a pipeline can hold all of it, so its progress is invisible.
-const STRIPE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for the acknowledgement of a spread chunk. The buffers of a pipeline can hold all of it, so its progress is invisible.
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The limit on that wait while the link makes progress. The stripes in flight take this long if it narrows to 2 Mbit/s.
-const STRIPE_WAIT_MAX: Duration = Duration::from_secs(600);
+/// The limit on that wait while the link makes progress. The spread chunks in flight take this long if it narrows to 2 Mbit/s.
+const SPREAD_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// How often an idle stream checks whether an acknowledgement has become due. A chunk whose data is all
 /// acknowledged is sealed at that time.
@@ -112,7 +112,7 @@ struct Results {
     waiting: VecDeque<(u64, oneshot::Sender<Result<Parts>>)>,
     failure: Option<Error>,
     /// Held until the range is durable or has failed.
-    stripe: Option<Stripe>,
+    spread_chunk: Option<SpreadChunk>,
 }
 
 impl Results {
@@ -272,14 +272,14 @@ impl RangeWriter {
         (core.held_len(), core.unsent_len())
     }
 
-    pub(super) fn is_stripe(&self) -> bool {
-        lock(&self.0.shared.results).stripe.is_some()
+    pub(super) fn is_spread(&self) -> bool {
+        lock(&self.0.shared.results).spread_chunk.is_some()
     }
 
-    /// Makes the range a stripe. It must end next.
-    pub(super) fn set_stripe(&self, stripe: Stripe) {
+    /// Makes the range a spread chunk. It must end next.
+    pub(super) fn set_spread_chunk(&self, spread_chunk: SpreadChunk) {
         let mut results = lock(&self.0.shared.results);
-        results.stripe = results.failure.is_none().then_some(stripe);
+        results.spread_chunk = results.failure.is_none().then_some(spread_chunk);
     }
 
     /// Ends the range, and seals it in the background.
@@ -319,7 +319,7 @@ impl Drop for Runner {
         results
             .failure
             .get_or_insert_with(|| Error::new(Code::Stopping, "the chunk writer has stopped"));
-        results.stripe = None;
+        results.spread_chunk = None;
         results.deliver();
     }
 }
@@ -372,7 +372,7 @@ impl From<Error> for Failure {
 impl Runner {
     async fn run(&self) -> Result<()> {
         let mut retry = RetryPolicy::new(self.link.clone(), self.shard);
-        // A stripe leaves a slow pipeline only once, because all may be slow.
+        // A spread chunk leaves a slow pipeline only once, because all may be slow.
         let mut may_move = true;
         loop {
             let plan = self.shared.core().plan();
@@ -402,8 +402,8 @@ impl Runner {
             if let Err(failure) = done
                 && self.shared.core().held_len() > 0
             {
-                // On a link that has narrowed, stripes that all start again would all time out again.
-                if self.is_stripe() && began.elapsed() >= STALL_TIMEOUT {
+                // On a link that has narrowed, spread chunks that all start again would all time out again.
+                if self.is_spread() && began.elapsed() >= STALL_TIMEOUT {
                     retry.handle_congestion();
                 }
                 retry.handle(failure).await?;
@@ -422,8 +422,8 @@ impl Runner {
         Ok(())
     }
 
-    fn is_stripe(&self) -> bool {
-        lock(&self.shared.results).stripe.is_some()
+    fn is_spread(&self) -> bool {
+        lock(&self.shared.results).spread_chunk.is_some()
     }
 
     fn keep(&self, part: Part, target: &Target) {
@@ -467,10 +467,10 @@ impl Runner {
         };
 
         let overtaken =
-            pipeline.overtaken(|| self.is_stripe().then(|| self.shared.core().received()));
-        // Stripes share their links by design, and are compared with each other instead.
+            pipeline.overtaken(|| self.is_spread().then(|| self.shared.core().received()));
+        // Spread chunks share their links by design, and are compared with each other instead.
         let pending = || {
-            let is_waiting = !self.is_stripe() && progress().is_some();
+            let is_waiting = !self.is_spread() && progress().is_some();
             if is_waiting { self.shared.core().held_len() } else { 0 }
         };
         let sent = tokio::select! {
@@ -479,7 +479,7 @@ impl Runner {
             error = self.link.superseded(&target, progress) => Err(error.into()),
             () = overtaken, if *may_move => {
                 *may_move = false;
-                tracing::debug!(members = ?target.members, "moving a stripe away from a slow pipeline");
+                tracing::debug!(members = ?target.members, "moving a spread chunk away from a slow pipeline");
                 self.leave(&target);
                 return Ok(());
             }
@@ -492,8 +492,8 @@ impl Runner {
         match sent {
             Ok(part) => {
                 self.link.handle_written(&target);
-                if self.is_stripe() {
-                    pipeline.finish_stripe(part.durable.len.into());
+                if self.is_spread() {
+                    pipeline.finish_spread_chunk(part.durable.len.into());
                 }
                 self.keep(part, &target);
                 Ok(())
@@ -597,8 +597,8 @@ impl Runner {
                 let next = replies.next();
                 let reply = if !awaited {
                     tokio::time::timeout(IDLE_POLL, next).await.ok()
-                } else if self.is_stripe() {
-                    with_stall_timeout_up_to(STRIPE_WAIT_MAX, STRIPE_TIMEOUT, moved, next).await
+                } else if self.is_spread() {
+                    with_stall_timeout_up_to(SPREAD_WAIT_MAX, SPREAD_TIMEOUT, moved, next).await
                 } else {
                     with_stall_timeout(STALL_TIMEOUT, moved, next).await
                 };

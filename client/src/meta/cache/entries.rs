@@ -13,8 +13,8 @@
 //! other shards. They are not cached, because their changes are not reported on this shard's stream.
 
 use super::renaming::Renaming;
+use quarry_common::computer::Computer;
 use quarry_common::ids::{InodeId, ShardId, Version};
-use quarry_common::machine::Machine;
 use quarry_common::wire::meta::{
     ALL_NAMES, Attr, Changes, DirEntry, FileKind, SEARCH_RIGHT, Shown, Watched,
 };
@@ -46,8 +46,8 @@ impl Default for Capacity {
 
 impl Capacity {
     /// It grows little, because a mount that loses its lease must expire every name in the kernel.
-    pub fn of(machine: Machine) -> Capacity {
-        Capacity(NAMES_MAX * machine.scale().min(2))
+    pub fn of(computer: Computer) -> Capacity {
+        Capacity(NAMES_MAX * computer.scale().min(2))
     }
 }
 

@@ -16,8 +16,8 @@ use tokio::sync::{mpsc, watch};
 /// The most data in one step, which is one chunk.
 const STEP_LEN: u64 = REPEATED_LEN_MAX / 2;
 
-/// A step also ends with a stripe at a multiple of this, so that most of the unsaved data can be in flight.
-const STRIPED_STEP_LEN: u64 = 8 << 20;
+/// A step also ends with a spread chunk at a multiple of this, so that most of the unsaved data can be in flight.
+const SPREAD_STEP_LEN: u64 = 8 << 20;
 
 /// A part's expiry is fixed, so a long upload replaces its part this often.
 const RENEW_EVERY: Duration = Duration::from_secs(60 * 60);
@@ -108,7 +108,7 @@ impl<'a> ResumableUpload<'a> {
         let mut assembler = self.client.assembler(self.unnamed.shard());
         let mut scanner = std::mem::take(&mut self.scanner);
         let unsaved = &watch::Sender::new(0);
-        let (sent, mut steps) = mpsc::channel((REPEATED_LEN_MAX / STRIPED_STEP_LEN) as usize);
+        let (sent, mut steps) = mpsc::channel((REPEATED_LEN_MAX / SPREAD_STEP_LEN) as usize);
         let send = async {
             while let Some(len) =
                 send_step(&mut scanner, &mut source, &mut assembler, unsaved).await?
@@ -204,7 +204,7 @@ async fn send_step(
     let mut sent = 0;
     loop {
         let at = scanner.read.len;
-        let is_complete = (at.is_multiple_of(STRIPED_STEP_LEN) && step.end_stripe().await?)
+        let is_complete = (at.is_multiple_of(SPREAD_STEP_LEN) && step.end_spread_chunk().await?)
             || sent == STEP_LEN
             || (sent >= STEP_LEN / 2 && at.is_multiple_of(STEP_LEN))
             || step.done_count() >= EXTENTS_AT_ONCE;
@@ -219,7 +219,7 @@ async fn send_step(
                 .await,
         );
         let data_max = (STEP_LEN - sent)
-            .min(STRIPED_STEP_LEN - at % STRIPED_STEP_LEN)
+            .min(SPREAD_STEP_LEN - at % SPREAD_STEP_LEN)
             .min(REPEATED_LEN_MAX - *unsaved.borrow());
         match scanner.next(source, data_max, u64::MAX).await? {
             Some(Piece::Data(bytes)) => {

@@ -4,10 +4,10 @@ use super::CONNECT_TIMEOUT;
 use super::backlog::{Backlog, handshakes_max, is_of_server};
 use super::handshake::{WELCOME, peer_of, refused_by_peer, send_greeting};
 use super::settings::SharedSettings;
+use crate::computer::Computer;
 use crate::error::{Code, Error, Result};
 use crate::identity::{PeerName, Role};
 use crate::ids::ProcessNumber;
-use crate::machine::Machine;
 use crate::net::admission::Gate;
 use crate::net::connection::{Connection, EndCode, Route, canonical, negotiated_revision};
 use crate::net::distance::{self, LargeWindows};
@@ -61,7 +61,7 @@ impl Acceptor {
         gate: Arc<Gate>,
         finished: mpsc::Sender<Connection>,
     ) -> Acceptor {
-        let places = handshakes_max(Machine::current());
+        let places = handshakes_max(Computer::current());
         Acceptor {
             process,
             settings,

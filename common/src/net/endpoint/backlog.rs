@@ -3,7 +3,7 @@
 //! Servers go first, because elections and heartbeats wait for them. A dialer's role is unknown before the handshake, so a
 //! server states it in its first connection id. The claim is not authenticated, and grants nothing else.
 
-use crate::machine::Machine;
+use crate::computer::Computer;
 use quinn::ConnectionId;
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -17,8 +17,8 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 const OF_SERVER: [u8; 4] = *b"srv1";
 
 /// The limit on handshakes that run or wait for their turn.
-pub(super) fn handshakes_max(machine: Machine) -> usize {
-    1_024 * machine.scale()
+pub(super) fn handshakes_max(computer: Computer) -> usize {
+    1_024 * computer.scale()
 }
 
 /// A first destination connection id that marks the dialer as a server.
@@ -103,8 +103,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_burst_of_clients_aborts_no_handshake_and_keeps_no_server_out() {
-        for (machine, expected) in [(Machine::SMALL, 1_024), (Machine::LARGE, 5_000)] {
-            let (mut backlog, now) = (Backlog::new(handshakes_max(machine)), Instant::now());
+        for (computer, expected) in [(Computer::SMALL, 1_024), (Computer::LARGE, 5_000)] {
+            let (mut backlog, now) = (Backlog::new(handshakes_max(computer)), Instant::now());
             let admitted = (0..5_000).filter(|from| begin(&mut backlog, *from, false, now));
             assert_eq!(admitted.count(), expected);
             assert!(begin(

@@ -1,9 +1,9 @@
 //! The TLS and QUIC configuration that follows from an endpoint's identity.
 
 use super::backlog::handshakes_max;
+use crate::computer::Computer;
 use crate::error::{Error, Result};
 use crate::identity::{Identity, tls};
-use crate::machine::Machine;
 use crate::net::profile::{Link, LinkProfile};
 use crate::sync::{read_lock, write_lock};
 use quinn::crypto::rustls::QuicServerConfig;
@@ -26,9 +26,9 @@ impl Settings {
         let mut accept = quinn::ServerConfig::with_crypto(Arc::new(crypto));
         accept
             .transport_config(LinkProfile::Ethernet.transport())
-            .max_incoming(2 * handshakes_max(Machine::current()))
+            .max_incoming(2 * handshakes_max(Computer::current()))
             .incoming_buffer_size(64 << 10)
-            .incoming_buffer_size_total((16 << 20) * Machine::current().scale() as u64)
+            .incoming_buffer_size_total((16 << 20) * Computer::current().scale() as u64)
             // The transport parameters and the receiving socket depend on the peer's address. A peer whose address
             // changes connects again.
             .migration(false);

@@ -1,7 +1,7 @@
 //! The probes with which the leader tests the disks and links of the dataservers, from protocol revision 5 on.
 
+use crate::computer::ComputerId;
 use crate::ids::{DiskId, ServerId};
-use crate::machine::MachineId;
 use crate::token::Capability;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -49,7 +49,7 @@ pub enum ProbeOutcome {
 /// The result of [`Probe::Server`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ServerProbe {
-    pub machine: MachineId,
+    pub machine: ComputerId,
     /// Its host name, unless the setting `host` overrides that.
     pub host_name: Option<String>,
     /// Why it would refuse a client's write.

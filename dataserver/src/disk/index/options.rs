@@ -1,6 +1,6 @@
 //! The RocksDB options of a disk's index.
 
-use quarry_common::machine::Machine;
+use quarry_common::computer::Computer;
 use quarry_common::sync::lock;
 use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, Env, LogLevel, Options};
 use std::sync::Mutex;
@@ -23,7 +23,7 @@ const SPARE_THREADS: usize = 4;
 /// The highest number of disks that this process was configured with.
 static DISKS: Mutex<usize> = Mutex::new(0);
 
-/// The part of the machine that one index gets.
+/// The part of the computer that one index gets.
 #[derive(Debug, PartialEq, Eq)]
 struct Share {
     cache_len: u64,
@@ -32,9 +32,9 @@ struct Share {
 
 impl Share {
     /// The indexes together get 1/32 of the memory and half of the cores. Outside a dataserver, `disks` is 0.
-    fn of(machine: Machine, disks: usize) -> Share {
-        let memory = machine.memory / 32;
-        let cores = machine.cores / 2;
+    fn of(computer: Computer, disks: usize) -> Share {
+        let memory = computer.memory / 32;
+        let cores = computer.cores / 2;
         let least = memory.clamp(CACHE_LEN_MIN / 8, CACHE_LEN_MIN);
         Share {
             cache_len: memory
@@ -49,12 +49,12 @@ impl Share {
     }
 }
 
-/// Divides the machine among the indexes that are opened from now on, and sizes RocksDB's thread pools, which the whole
+/// Divides the computer among the indexes that are opened from now on, and sizes RocksDB's thread pools, which the whole
 /// process shares. They have a thread for every job of every index, so none waits for the index of a slow or hung disk.
 pub fn size_thread_pools(disks: usize) {
     let mut most = lock(&DISKS);
     *most = disks.max(*most);
-    let compactions = *most * Share::of(Machine::current(), *most).compactions;
+    let compactions = *most * Share::of(Computer::current(), *most).compactions;
     match Env::new() {
         Ok(mut env) => {
             env.set_high_priority_background_threads((*most + SPARE_THREADS) as i32);
@@ -66,7 +66,7 @@ pub fn size_thread_pools(disks: usize) {
 
 /// The options with which an index is opened.
 pub fn options() -> Options {
-    let share = Share::of(Machine::current(), *lock(&DISKS));
+    let share = Share::of(Computer::current(), *lock(&DISKS));
     let mut options = Options::default();
     options.create_if_missing(true);
     options.set_write_buffer_size(WRITE_BUFFER_LEN);
@@ -104,13 +104,13 @@ mod tests {
 
     #[test]
     fn caches_and_compactions_follow_the_machine() {
-        for (machine, disks, expected) in [
-            (Machine::SMALL, 12, (32, 1)),
-            (Machine::LARGE, 12, (1_365, 2)),
-            (Machine::LARGE, 1, (2_048, 4)),
-            (Machine::LARGE, 0, (32, 1)),
+        for (computer, disks, expected) in [
+            (Computer::SMALL, 12, (32, 1)),
+            (Computer::LARGE, 12, (1_365, 2)),
+            (Computer::LARGE, 1, (2_048, 4)),
+            (Computer::LARGE, 0, (32, 1)),
         ] {
-            let share = Share::of(machine, disks);
+            let share = Share::of(computer, disks);
             assert_eq!((share.cache_len >> 20, share.compactions), expected);
         }
     }

@@ -3,9 +3,9 @@
 //! It has three parts, so that a slow client cannot hold what others must wait for. Apart from them, a stream has a
 //! few buffers of up to [`FREE_LEN`] bytes, with which it always makes progress.
 
+use quarry_common::computer::Computer;
 use quarry_common::fair_queue::{Capacity, ClientId, FairQueue, Refusals};
 use quarry_common::ids::Uid;
-use quarry_common::machine::Machine;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -40,7 +40,7 @@ pub(crate) struct Budget {
 
 impl Default for Budget {
     fn default() -> Budget {
-        let scale = Machine::current().scale();
+        let scale = Computer::current().scale();
         Budget {
             share: ClientId::unique(),
             uncommitted: Part::new(UNCOMMITTED_LEN * scale),

@@ -4,8 +4,8 @@ use super::Kind;
 use crate::access::{CannedAcl, Policy};
 use crate::gateway::Gateway;
 use crate::{error, key, xml};
+use quarry_common::computer::Computer;
 use quarry_common::ids::InodeId;
-use quarry_common::machine::Machine;
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::{FileKind, User};
 use quarry_common::{Code, Error};
@@ -74,7 +74,7 @@ impl Settings {
             },
         );
         let mut entries = lock(&gateway.settings.0);
-        if entries.by_name.len() >= BUCKETS_MAX * Machine::current().scale() {
+        if entries.by_name.len() >= BUCKETS_MAX * Computer::current().scale() {
             entries.by_name.clear();
         }
         if entries.invalidated_at < Some(started) {

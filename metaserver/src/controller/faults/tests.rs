@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::controller::counts::tests::cluster;
+use quarry_common::computer::ComputerId;
 use quarry_common::ids::{DiskId, ServerId};
-use quarry_common::machine::MachineId;
 use quarry_common::map::ClusterMap;
 use quarry_common::wire::data::probe::{ProbeOutcome, ServerProbe};
 use quarry_common::wire::meta::faults::{Component, FaultKind};
@@ -49,7 +49,7 @@ impl Model {
 
     fn probe(&self, ServerId(id): ServerId) -> ServerProbe {
         ServerProbe {
-            machine: MachineId {
+            machine: ComputerId {
                 kernel: 0,
                 network: 0,
             },

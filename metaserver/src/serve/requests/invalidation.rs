@@ -5,8 +5,8 @@ use crate::serve::ShardService;
 use crate::session::{
     Budget, CACHE_DROPPED_AFTER, InvalidationStreamId, InvalidationTable, Recalls,
 };
+use quarry_common::computer::Computer;
 use quarry_common::limits::INVALIDATION_TIMEOUT;
-use quarry_common::machine::Machine;
 use quarry_common::net::{BulkReader, BulkWriter, SendStream};
 use quarry_common::sync::lock;
 use quarry_common::wire::Revision;
@@ -36,7 +36,7 @@ impl Invalidations {
     pub(crate) fn new(mib: Option<u64>, first: Option<&Arc<ShardService>>) -> Invalidations {
         let budget = match first {
             Some(first) => first.invalidations.table().share_budget(),
-            None => Budget::of(Machine::current(), mib),
+            None => Budget::of(Computer::current(), mib),
         };
         Invalidations {
             table: Mutex::new(InvalidationTable::with_budget(budget)),

@@ -4,8 +4,8 @@
 //! waits at most for the work that has been admitted, which the slots keep short.
 
 use quarry_common::Result;
+use quarry_common::computer::Computer;
 use quarry_common::fair_queue::{Capacity, ClientId, FairQueue, Permit, Refusals};
-use quarry_common::machine::Machine;
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::border::{BorderRead, Goal};
 use quarry_common::wire::meta::files::FileRead;
@@ -73,7 +73,7 @@ impl Default for RequestQueues {
                 &refusals,
             )
         };
-        let threads = Machine::current().cores;
+        let threads = Computer::current().cores;
         RequestQueues {
             reads: queue("reads", READ_SLOTS),
             scans: queue("listings", (threads - 1).max(1)),

@@ -5,8 +5,8 @@
 
 use super::reclaim::ReclaimState;
 use crate::serve::{ShardService, lookup};
+use quarry_common::computer::Computer;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId, Version};
-use quarry_common::machine::Machine;
 use quarry_common::map::ClusterMap;
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::CommittedChunk;
@@ -42,8 +42,8 @@ const QUEUE_ENTRY_LEN: u64 = 32;
 const GATHER_PER_DISK: Duration = Duration::from_millis(5);
 
 /// The number of pending deletes at which the pass waits for the disks. The queue then takes 1/32 of the memory.
-fn pending_max(machine: Machine) -> u64 {
-    machine.memory / 32 / QUEUE_ENTRY_LEN
+fn pending_max(computer: Computer) -> u64 {
+    computer.memory / 32 / QUEUE_ENTRY_LEN
 }
 
 /// The disks that should ask for due chunks: once, and several times a second.
@@ -137,7 +137,7 @@ async fn pass(service: &ShardService, swept_at: &mut Epoch) -> Result<usize> {
     service.discard_incomplete_queue().await?;
     let mut from = None;
     let mut retained = 0;
-    while service.doomed_chunks()? < pending_max(Machine::current()) {
+    while service.doomed_chunks()? < pending_max(Computer::current()) {
         let page = blocking(|| candidates(service, from))?;
         retained += service.doom(page.chunks).await?.len();
         from = page.next;

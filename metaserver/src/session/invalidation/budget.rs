@@ -1,7 +1,7 @@
 //! The limit on the interests of all clients, which the shards that one process leads share.
 
+use quarry_common::computer::Computer;
 use quarry_common::limits::{WATCHED_IN_ALL_MAX, WATCHED_MAX};
-use quarry_common::machine::Machine;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -41,9 +41,9 @@ impl Budget {
     }
 
     /// The budget of a metaserver with the setting `registrations_mib`.
-    pub(crate) fn of(machine: Machine, mib: Option<u64>) -> Budget {
+    pub(crate) fn of(computer: Computer, mib: Option<u64>) -> Budget {
         let default =
-            (machine.memory / 32).max(machine.share(WATCHED_IN_ALL_MAX as u64 * INTEREST_LEN, 4));
+            (computer.memory / 32).max(computer.share(WATCHED_IN_ALL_MAX as u64 * INTEREST_LEN, 4));
         let len = mib.map_or(default, |mib| mib.saturating_mul(1 << 20));
         Budget::new((len / INTEREST_LEN) as usize)
     }
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn the_budget_follows_the_memory_unless_it_is_set() {
-        let limits = |mib| [Machine::SMALL, Machine::LARGE].map(|on| Budget::of(on, mib).limit);
+        let limits = |mib| [Computer::SMALL, Computer::LARGE].map(|on| Budget::of(on, mib).limit);
         assert_eq!(
             limits(None),
             [WATCHED_IN_ALL_MAX, (16 << 30) / INTEREST_LEN as usize]

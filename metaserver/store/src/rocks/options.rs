@@ -1,7 +1,7 @@
 //! The memory and threads of the state's databases, and their RocksDB options.
 
 use crate::{Family, rocks_error};
-use quarry_common::machine::Machine;
+use quarry_common::computer::Computer;
 use quarry_common::{Code, Error, Result};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DB, DBCompressionType,
@@ -40,16 +40,16 @@ pub struct Sizes {
 }
 
 impl Sizes {
-    /// The defaults for a machine. Most of its memory is left to the kernel, which caches the blocks compressed.
-    pub fn of(machine: Machine) -> Sizes {
-        let part = |parts: u64| (machine.memory / parts) as usize;
+    /// The defaults for a computer. Most of its memory is left to the kernel, which caches the blocks compressed.
+    pub fn of(computer: Computer) -> Sizes {
+        let part = |parts: u64| (computer.memory / parts) as usize;
         Sizes {
             cache_len: part(8).clamp(32 << 20, 256 << 20).max(part(16)),
             // Each Raft snapshot flushes, so a larger buffer would never fill.
             write_buffer_len: part(16)
                 .clamp(16 << 20, 128 << 20)
                 .max(part(256).min(512 << 20)),
-            jobs: (machine.cores / 4).clamp(2, 16),
+            jobs: (computer.cores / 4).clamp(2, 16),
         }
     }
 }
@@ -84,7 +84,7 @@ impl From<RocksOptions> for Resources {
         Resources::new(Sizes {
             cache_len: options.cache_len,
             write_buffer_len: options.write_buffer_len,
-            ..Sizes::of(Machine::current())
+            ..Sizes::of(Computer::current())
         })
     }
 }
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn the_sizes_follow_the_machine() {
         let of = |cores, gib: u64| {
-            let sizes = Sizes::of(Machine {
+            let sizes = Sizes::of(Computer {
                 cores,
                 memory: gib << 30,
             });

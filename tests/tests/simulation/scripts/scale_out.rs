@@ -10,7 +10,7 @@ use tokio::time::sleep;
 const MIB: usize = 1 << 20;
 
 #[test]
-fn a_fast_writer_stripes_through_a_crash_and_a_slow_one_keeps_its_chunk() {
+fn a_fast_writer_spreads_its_chunks_through_a_crash_and_a_slow_one_keeps_its_chunk() {
     script(shape(1, 6), async |world| {
         let (machine, client) = world.cluster.add_client("client", Options::default()).await;
         for server in world.cluster.dataservers() {

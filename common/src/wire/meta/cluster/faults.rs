@@ -1,7 +1,7 @@
 //! Reports of trouble to the leader, and the faults that its probes have confirmed. They need protocol revision 5.
 
+use crate::computer::ComputerId;
 use crate::ids::{DiskId, ServerId};
-use crate::machine::MachineId;
 use crate::wire::bounds;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -52,7 +52,7 @@ pub enum Trouble {
 /// A follower's view of the other servers.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct FollowerReport {
-    pub machine: MachineId,
+    pub machine: ComputerId,
     /// Its wall clock.
     pub clock: crate::time::Nanos,
     /// The voters that do not answer it.

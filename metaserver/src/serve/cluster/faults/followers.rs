@@ -4,9 +4,9 @@ use crate::controller::faults::Complaint;
 use crate::serve::ShardService;
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
+use quarry_common::computer::ComputerId;
 use quarry_common::identity::{PeerName, Role};
 use quarry_common::ids::ServerId;
-use quarry_common::machine::MachineId;
 use quarry_common::net::{MetaCall, answers_new_port};
 use quarry_common::sync::lock;
 use quarry_common::time::Nanos;
@@ -96,7 +96,7 @@ impl ClusterService {
         let peer = self.dial.get(&name, &leader.address).await?;
         let report = FollowerReport {
             is_leader_open: answers_new_port(peer.connection.remote_address(), NEW_PORT_WAIT).await,
-            machine: MachineId::current(),
+            machine: ComputerId::current(),
             clock: Nanos::now(),
             silent: self.silent_voters().await?,
             stranded,

@@ -5,10 +5,10 @@ use crate::controller::DiskLiveness;
 use crate::controller::faults::{Examination, Job, Symptom, symptom_of_link, symptom_of_server};
 use crate::serve::cluster::ClusterService;
 use crate::shards::link::join_all;
+use quarry_common::computer::ComputerId;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{ChunkId, PoolId, ServerId};
 use quarry_common::limits::HEARTBEAT_EVERY;
-use quarry_common::machine::MachineId;
 use quarry_common::token::{Access, Capability};
 use quarry_common::version::Feature;
 use quarry_common::wire::Revision;
@@ -35,7 +35,7 @@ pub(in crate::serve::cluster) async fn probe(service: ClusterService) {
         .identity
         .name()
         .server_id()
-        .map(|id| (id, MachineId::current()));
+        .map(|id| (id, ComputerId::current()));
     service.faults().machines.metaservers.extend(own);
     let probing = async {
         let mut jobs = JoinSet::new();

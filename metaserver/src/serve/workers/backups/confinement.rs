@@ -1,6 +1,6 @@
-//! Starts a backup process so that it leaves most of the machine to the metaserver.
+//! Starts a backup process so that it leaves most of the computer to the metaserver.
 
-use quarry_common::machine::Machine;
+use quarry_common::computer::Computer;
 use quarry_common::sync::lock;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::collections::BTreeSet;
@@ -22,8 +22,8 @@ const MEMORY_CHECK_EVERY: Duration = Duration::from_millis(20);
 static RUNNING: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 
 /// The cores that all backups share. A backup sizes its threads and buffers by them.
-fn core_count(machine: Machine) -> usize {
-    (machine.cores / 4).max(2)
+fn core_count(computer: Computer) -> usize {
+    (computer.cores / 4).max(2)
 }
 
 fn confine_this_thread() -> io::Result<()> {
@@ -32,7 +32,7 @@ fn confine_this_thread() -> io::Result<()> {
     let cores = (0..CpuSet::MAX_CPU)
         .rev()
         .filter(|core| allowed.is_set(*core));
-    for core in cores.take(core_count(Machine::current())) {
+    for core in cores.take(core_count(Computer::current())) {
         chosen.set(core);
     }
     sched_setaffinity(None, &chosen)?;
@@ -142,12 +142,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_backup_yields_to_the_metaserver() {
-        assert_eq!([Machine::SMALL, Machine::LARGE].map(core_count), [2, 16]);
+        assert_eq!([Computer::SMALL, Computer::LARGE].map(core_count), [2, 16]);
         let own = getpriority_process(None).unwrap();
         let child = spawn(Command::new("sleep").arg("600").kill_on_drop(true)).unwrap();
         let pid = Pid::from_raw(child.id().unwrap() as i32);
         assert_eq!(getpriority_process(pid), Ok((own + NICENESS).min(19)));
         assert_eq!(getpriority_process(None), Ok(own));
-        assert!(sched_getaffinity(pid).unwrap().count() as usize <= core_count(Machine::current()));
+        assert!(
+            sched_getaffinity(pid).unwrap().count() as usize <= core_count(Computer::current())
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The identity of this machine, and the cores and the memory that this process may use.
+//! The identity of this computer, and the cores and the memory that this process may use.
 
 use super::memory;
 use crate::wire::origin::host_name;
@@ -9,25 +9,25 @@ use std::path::Path;
 use std::sync::OnceLock;
 use xxhash_rust::xxh3::xxh3_64;
 
-static CURRENT: OnceLock<Machine> = OnceLock::new();
+static CURRENT: OnceLock<Computer> = OnceLock::new();
 
-/// Identifies a running machine. A clone of a VM shares its template's host name and `/etc/machine-id`, and a container
+/// Identifies a running computer. A clone of a VM shares its template's host name and `/etc/machine-id`, and a container
 /// has its own, so neither would do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct MachineId {
+pub struct ComputerId {
     /// A hash that is common to all containers of one running kernel.
     pub kernel: u64,
     /// The network namespace.
     pub network: u64,
 }
 
-impl MachineId {
-    /// The machine of this process. Without `/proc`, the host name is all that is known.
-    pub fn current() -> MachineId {
+impl ComputerId {
+    /// The computer of this process. Without `/proc`, the host name is all that is known.
+    pub fn current() -> ComputerId {
         // Read once: later the process may be out of file descriptors.
         static BOOT: OnceLock<Vec<u8>> = OnceLock::new();
         let read = || boot_identity().unwrap_or_else(|| host_name().into());
-        MachineId {
+        ComputerId {
             kernel: xxh3_64(BOOT.get_or_init(read)),
             network: std::fs::metadata("/proc/self/ns/net").map_or(0, |namespace| namespace.ino()),
         }
@@ -70,37 +70,37 @@ fn boot_moment(offsets: &str) -> i128 {
 
 /// The resources of a process. The state machine's rules must not depend on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Machine {
+pub struct Computer {
     /// At least 1.
     pub cores: usize,
     /// In bytes.
     pub memory: u64,
 }
 
-impl Machine {
-    /// The small machine of tests.
-    pub const SMALL: Machine = Machine {
+impl Computer {
+    /// The small computer of tests.
+    pub const SMALL: Computer = Computer {
         cores: 2,
         memory: 4 << 30,
     };
 
-    /// The large machine of tests.
-    pub const LARGE: Machine = Machine {
+    /// The large computer of tests.
+    pub const LARGE: Computer = Computer {
         cores: 64,
         memory: 512 << 30,
     };
 
-    /// This machine, within the process's cgroup limits and CPU affinity. It is measured once.
-    pub fn current() -> Machine {
-        *CURRENT.get_or_init(|| Machine {
+    /// This computer, within the process's cgroup limits and CPU affinity. It is measured once.
+    pub fn current() -> Computer {
+        *CURRENT.get_or_init(|| Computer {
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             memory: memory::limit(),
         })
     }
 
-    /// Fixes [`Machine::current`] unless it has been called, so that a simulation runs alike everywhere.
-    pub fn assume(machine: Machine) {
-        CURRENT.get_or_init(|| machine);
+    /// Fixes [`Computer::current`] unless it has been called, so that a simulation runs alike everywhere.
+    pub fn assume(computer: Computer) {
+        CURRENT.get_or_init(|| computer);
     }
 
     /// The factor for a limit that suits a laptop: one for every 8 cores with 16 GB, from 1 to 8.
@@ -115,7 +115,7 @@ impl Machine {
         (self.memory / parts).clamp(wanted / 8, wanted)
     }
 
-    /// Like [`Machine::share`], for transfer buffers, of which a larger machine fills more.
+    /// Like [`Computer::share`], for transfer buffers, of which a larger computer fills more.
     pub fn buffers(self, wanted: u64, parts: u64) -> u64 {
         self.share(wanted, parts) * self.scale() as u64
     }
@@ -143,12 +143,12 @@ mod tests {
             (64, 512, 8, 2_048),
             (512, 8_192, 8, 2_048),
         ] {
-            let machine = Machine {
+            let computer = Computer {
                 cores,
                 memory: gib << 30,
             };
-            assert_eq!(machine.scale(), scale);
-            assert_eq!(machine.buffers(256 << 20, 8), mib << 20);
+            assert_eq!(computer.scale(), scale);
+            assert_eq!(computer.buffers(256 << 20, 8), mib << 20);
         }
     }
 }
