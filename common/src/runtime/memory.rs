@@ -4,10 +4,10 @@ use super::computer::Computer;
 use std::fs;
 use std::path::Path;
 
-/// The lowest of the machine's memory, the limit of the process's cgroup, and `QUARRY_MEMORY_MIB`.
+/// The lowest of the computer's memory, the limit of the process's cgroup, and `QUARRY_MEMORY_MIB`.
 pub(super) fn limit() -> u64 {
-    let machine = rustix::system::sysinfo();
-    let installed = u128::from(machine.totalram) * u128::from(machine.mem_unit);
+    let computer = rustix::system::sysinfo();
+    let installed = u128::from(computer.totalram) * u128::from(computer.mem_unit);
     let installed = u64::try_from(installed).unwrap_or(u64::MAX);
     let limits = [enforced_limit(), requested()];
     limits.into_iter().flatten().fold(installed, u64::min)
@@ -30,7 +30,7 @@ fn requested() -> Option<u64> {
     (mib > 0).then(|| mib.saturating_mul(1 << 20))
 }
 
-/// [`Computer::share`] of this machine.
+/// [`Computer::share`] of this computer.
 pub fn share(wanted: u64, parts: u64) -> u64 {
     Computer::current().share(wanted, parts)
 }

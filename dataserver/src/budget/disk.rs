@@ -47,7 +47,7 @@ pub struct DiskBudget {
     /// The clients' requests in progress.
     requests: u32,
     load: f64,
-    /// The load and the number of disks on its device, or on each core of its machine if that is more.
+    /// The load and the number of disks on its device, or on each core of its computer if that is more.
     shared_load: f64,
     shared_by: f64,
     /// The pace of the latest job that asked, in percent.
@@ -117,7 +117,7 @@ impl DiskBudget {
         self.load = (self.load + time.as_secs_f64() / LOAD_SECONDS).min(1.0);
     }
 
-    /// This disk's part in the usage of a device or a machine.
+    /// This disk's part in the usage of a device or a computer.
     pub fn usage(&mut self, key: u64, now: Duration) -> SharedUsage {
         self.advance(now);
         let load = (self.load * 1_000.0) as u32;
@@ -128,15 +128,15 @@ impl DiskBudget {
         }
     }
 
-    /// Takes the total usage of the disk's device and of its machine.
-    pub fn set_shared(&mut self, device: SharedUsage, machine: SharedUsage, cores: usize) {
-        let larger = |device: u32, machine: u32| {
-            f64::from(device).max(f64::from(machine) / cores.max(1) as f64)
+    /// Takes the total usage of the disk's device and of its computer.
+    pub fn set_shared(&mut self, device: SharedUsage, computer: SharedUsage, cores: usize) {
+        let larger = |device: u32, computer: u32| {
+            f64::from(device).max(f64::from(computer) / cores.max(1) as f64)
         };
         // The disk's own load is more recent.
         let device_load = if device.disks > 1 { device.load } else { 0 };
-        self.shared_load = larger(device_load, machine.load) / 1_000.0;
-        self.shared_by = larger(device.disks, machine.disks);
+        self.shared_load = larger(device_load, computer.load) / 1_000.0;
+        self.shared_by = larger(device.disks, computer.disks);
     }
 
     /// Admits a job that transfers `len` bytes, and has `pace` percent of the time under heavy load.

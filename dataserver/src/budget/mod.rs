@@ -153,19 +153,19 @@ pub(crate) async fn answer(node: &Node, caller: Caller, claim: BudgetClaim) -> R
     }
 }
 
-/// The key of a device of this machine, or of the machine itself. Containers have the boot id of their host.
+/// The key of a device of this computer, or of the computer itself. Containers have the boot id of their host.
 fn key_of(device: Option<u64>) -> u64 {
-    static MACHINE: LazyLock<Vec<u8>> = LazyLock::new(|| {
-        // Without the id, this process counts as a machine of its own.
+    static COMPUTER: LazyLock<Vec<u8>> = LazyLock::new(|| {
+        // Without the id, this process counts as a computer of its own.
         std::fs::read("/proc/sys/kernel/random/boot_id")
             .unwrap_or_else(|_| rand::random::<[u8; 16]>().into())
     });
     let mut hasher = DefaultHasher::new();
-    (&*MACHINE, device).hash(&mut hasher);
+    (&*COMPUTER, device).hash(&mut hasher);
     hasher.finish()
 }
 
-/// Each disk, with the keys of its device and of the machine.
+/// Each disk, with the keys of its device and of the computer.
 fn keys(node: &Node) -> impl Iterator<Item = (DiskId, [u64; 2])> {
     node.disks.list().into_iter().filter_map(|disk| {
         let device = disk.volume()?.file_system;
@@ -173,7 +173,7 @@ fn keys(node: &Node) -> impl Iterator<Item = (DiskId, [u64; 2])> {
     })
 }
 
-/// This dataserver's usage of its devices and its machine.
+/// This dataserver's usage of its devices and its computer.
 pub(crate) fn usage(node: &Node) -> Vec<SharedUsage> {
     let mut sums: BTreeMap<u64, SharedUsage> = BTreeMap::new();
     for (disk, keys) in keys(node) {
@@ -189,7 +189,7 @@ pub(crate) fn usage(node: &Node) -> Vec<SharedUsage> {
     sums.into_values().collect()
 }
 
-/// Takes the usage of these devices and this machine by all dataservers.
+/// Takes the usage of these devices and this computer by all dataservers.
 pub(crate) fn set_usage(node: &Node, totals: &[SharedUsage]) {
     let total = |key| {
         totals
@@ -200,8 +200,8 @@ pub(crate) fn set_usage(node: &Node, totals: &[SharedUsage]) {
     };
     let cores = Computer::current().cores;
     for (disk, keys) in keys(node) {
-        let [device, machine] = keys.map(total);
+        let [device, computer] = keys.map(total);
         node.budgets
-            .with(disk, |budget, _| budget.set_shared(device, machine, cores));
+            .with(disk, |budget, _| budget.set_shared(device, computer, cores));
     }
 }

@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_machine_serves_more_streams() {
+    fn a_large_computer_serves_more_streams() {
         assert_eq!([Computer::SMALL, Computer::LARGE].map(stream_scale), [1, 4]);
     }
 }

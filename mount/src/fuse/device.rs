@@ -302,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_machine_has_more_readers() {
+    fn a_large_computer_has_more_readers() {
         assert_eq!(
             [Computer::SMALL, Computer::LARGE].map(reader_count),
             [2, 16]

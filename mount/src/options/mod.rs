@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cache_follows_the_machine_unless_it_is_set() {
+    fn the_cache_follows_the_computer_unless_it_is_set() {
         let mib = |options: MountOptions| {
             [Computer::SMALL, Computer::LARGE]
                 .map(|on| (options.memory_on(on) >> 20, options.inodes_len(on) >> 20))

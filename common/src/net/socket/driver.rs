@@ -20,15 +20,15 @@ use std::time::Instant;
 const QUINN_YIELDS_AFTER: usize = 20;
 
 /// A task yields to others when it has sent this much: three batches, or a few hundred microseconds.
-const TURN_LEN: usize = 176 << 10;
+const BURST_LEN: usize = 176 << 10;
 
 thread_local! {
-    static TURN: RefCell<Turn> = RefCell::default();
+    static BURST: RefCell<SendBurst> = RefCell::default();
 }
 
 /// The sends of the running task since it was scheduled.
 #[derive(Default)]
-struct Turn {
+struct SendBurst {
     /// Whether a [`Driver`] is running, which will flush the batch.
     is_open: bool,
     batch: Batch,
@@ -42,15 +42,15 @@ struct Turn {
 /// # Errors
 /// `WouldBlock`: the socket is full, and the transmit was not taken.
 pub(super) fn send(socket: &Udp, transmit: &Transmit<'_>) -> io::Result<()> {
-    let sent = TURN.try_with(|turn| {
-        let turn = &mut *turn.borrow_mut();
-        if !turn.is_open {
+    let sent = BURST.try_with(|burst| {
+        let burst = &mut *burst.borrow_mut();
+        if !burst.is_open {
             return socket.send_now(transmit);
         }
-        turn.batch.push(transmit, |ready| socket.send_now(ready))?;
+        burst.batch.push(transmit, |ready| socket.send_now(ready))?;
         let len = transmit.contents.len();
-        turn.len += len;
-        turn.datagrams += transmit.segment_size.map_or(1, |each| len.div_ceil(each));
+        burst.len += len;
+        burst.datagrams += transmit.segment_size.map_or(1, |each| len.div_ceil(each));
         Ok(())
     });
     // A destructor may send while its thread exits.
@@ -89,7 +89,7 @@ struct Driver {
     task: Pin<Box<dyn Future<Output = ()> + Send>>,
     socket: Arc<Udp>,
     poller: Pin<Box<dyn UdpPoller>>,
-    /// The batch that a full socket refused at the end of the last turn.
+    /// The batch that a full socket refused at the end of the last burst.
     unsent: Option<Batch>,
 }
 
@@ -97,28 +97,28 @@ impl Future for Driver {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        TURN.with_borrow_mut(|turn| {
-            (turn.is_open, turn.len, turn.datagrams) = (true, 0, 0);
+        BURST.with_borrow_mut(|burst| {
+            (burst.is_open, burst.len, burst.datagrams) = (true, 0, 0);
             if let Some(unsent) = self.unsent.take() {
-                turn.batch = unsent;
+                burst.batch = unsent;
             }
         });
-        let has_more = |turn: &mut Turn| {
-            std::mem::take(&mut turn.datagrams) >= QUINN_YIELDS_AFTER && turn.len < TURN_LEN
+        let has_more = |burst: &mut SendBurst| {
+            std::mem::take(&mut burst.datagrams) >= QUINN_YIELDS_AFTER && burst.len < BURST_LEN
         };
         let mut polled = self.task.as_mut().poll(cx);
-        while polled.is_pending() && TURN.with_borrow_mut(has_more) {
+        while polled.is_pending() && BURST.with_borrow_mut(has_more) {
             polled = self.task.as_mut().poll(cx);
         }
-        TURN.with_borrow_mut(|turn| {
-            turn.is_open = false;
-            while turn
+        BURST.with_borrow_mut(|burst| {
+            burst.is_open = false;
+            while burst
                 .batch
                 .flush(|ready| self.socket.send_now(ready))
                 .is_err()
             {
                 if !matches!(self.poller.as_mut().poll_writable(cx), Poll::Ready(Ok(()))) {
-                    self.unsent = Some(std::mem::take(&mut turn.batch));
+                    self.unsent = Some(std::mem::take(&mut burst.batch));
                 }
             }
         });

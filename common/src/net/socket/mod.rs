@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_machine_has_more_sockets() {
+    fn a_large_computer_has_more_sockets() {
         assert_eq!([2, 16, 64, 256].map(socket_count), [2, 8, 16, 16]);
     }
 }

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn caches_and_compactions_follow_the_machine() {
+    fn caches_and_compactions_follow_the_computer() {
         for (computer, disks, expected) in [
             (Computer::SMALL, 12, (32, 1)),
             (Computer::LARGE, 12, (1_365, 2)),

@@ -1,4 +1,4 @@
-//! Programs on two machines replace, remove and look up the names of one directory. Each must find a file that the name has
+//! Programs on two computers replace, remove and look up the names of one directory. Each must find a file that the name has
 //! had since the last change that returned, and every call must end.
 
 use super::schedule::{
@@ -23,9 +23,9 @@ type Target = Option<usize>;
 
 #[derive(Clone, Copy, Default)]
 struct Setup {
-    /// Only one machine changes names.
+    /// Only one computer changes names.
     has_one_writer: bool,
-    /// Both machines have just changed the directory.
+    /// Both computers have just changed the directory.
     is_contended: bool,
     starves_callers: bool,
     /// Whether a lookup, but not an open, may be stale after a late acknowledgement.
@@ -39,7 +39,7 @@ struct Dentry {
     late_count: Cell<u32>,
 }
 
-struct Machine {
+struct Computer {
     name: char,
     setup: Setup,
     linux: Linux,
@@ -53,20 +53,20 @@ struct Machine {
 }
 
 /// The mount.
-impl Machine {
+impl Computer {
     fn step(self: &Rc<Self>, event: Event) {
         trace(|| format!("{}: {event:?}", self.name));
         let actions = self.core.borrow_mut().step(DIR, event, now());
         for action in actions {
             trace(|| format!("{}:     {action:?}", self.name));
-            let machine = self.clone();
+            let computer = self.clone();
             match action {
                 Action::Answer(call, verdict) => self.calls.answer(call, verdict),
                 Action::EndLeases => self.end_leases(),
-                Action::Notify(batch) => drop(spawn(machine.notify(batch))),
+                Action::Notify(batch) => drop(spawn(computer.notify(batch))),
                 Action::WakeAt(at) => drop(spawn(async move {
                     sleep_until(at.into()).await;
-                    machine.step(Event::Deadline);
+                    computer.step(Event::Deadline);
                 })),
             }
         }
@@ -140,7 +140,7 @@ impl Machine {
 }
 
 /// The kernel, after fs/fuse/dir.c.
-impl Machine {
+impl Computer {
     /// `fuse_reverse_inval_entry`
     async fn invalidate_dentry(&self, name: usize, is_removal: bool) {
         check(is_removal || self.linux >= Linux::V6_2, || {
@@ -188,7 +188,7 @@ impl Machine {
         if gets_estale { self.look_up(name, false).await } else { dentry }
     }
 
-    async fn change(self: &Rc<Self>, name: usize, other: &Rc<Machine>) {
+    async fn change(self: &Rc<Self>, name: usize, other: &Rc<Computer>) {
         let _locked = self.directory_lock.write().await;
         preempt().await;
         self.step(Event::Locked);
@@ -214,32 +214,32 @@ impl Machine {
     }
 }
 
-async fn run_program(machine: Rc<Machine>, other: Rc<Machine>) {
-    let setup = machine.setup;
-    let is_writer = one_in(2) && (machine.name == 'a' || !setup.has_one_writer);
+async fn run_program(computer: Rc<Computer>, other: Rc<Computer>) {
+    let setup = computer.setup;
+    let is_writer = one_in(2) && (computer.name == 'a' || !setup.has_one_writer);
     for _ in 0..30 {
         let name = draw(0..NAMES);
         if is_writer && one_in(3) {
-            machine.change(name, &other).await;
+            computer.change(name, &other).await;
         } else if !is_writer && one_in(8) {
             sleep_ms(490..510).await;
         }
         preempt().await;
-        let horizon = machine.history.borrow().horizon();
+        let horizon = computer.history.borrow().horizon();
         let is_open = one_in(3);
-        let may_be_stale = !is_open && setup.allows_late && machine.core.borrow().is_stale(DIR);
+        let may_be_stale = !is_open && setup.allows_late && computer.core.borrow().is_stale(DIR);
         let found = if is_open {
-            machine.open(name).await
+            computer.open(name).await
         } else {
-            machine.look_up(name, true).await
+            computer.look_up(name, true).await
         };
-        let is_right = machine.history.borrow().states[horizon..]
+        let is_right = computer.history.borrow().states[horizon..]
             .iter()
             .any(|names| names[name] == found.target);
         check(is_right || may_be_stale, || {
             format!(
                 "{}: name {name} is stale, since version {horizon}",
-                machine.name
+                computer.name
             )
         });
     }
@@ -253,7 +253,7 @@ async fn race(setup: Setup) {
             has_ttl: false.into(),
             late_count: 0.into(),
         };
-        Rc::new(Machine {
+        Rc::new(Computer {
             name,
             setup,
             linux: KERNELS[draw(0..KERNELS.len())],
@@ -277,8 +277,8 @@ async fn race(setup: Setup) {
         program.await.ok();
     }
     sleep_ms(1_000..1_001).await;
-    for machine in [a, b] {
-        let core = machine.core.borrow();
+    for computer in [a, b] {
+        let core = computer.core.borrow();
         check(!core.is_stale(DIR) && !core.is_locked(DIR), || {
             format!("work is left: {core:?}")
         });
@@ -289,7 +289,7 @@ async fn race(setup: Setup) {
 }
 
 #[test]
-fn one_machines_changes_are_visible_when_they_return() {
+fn one_computers_changes_are_visible_when_they_return() {
     always(|| {
         race(Setup {
             has_one_writer: true,
@@ -299,7 +299,7 @@ fn one_machines_changes_are_visible_when_they_return() {
 }
 
 #[test]
-fn a_directory_that_both_machines_change_is_never_stale() {
+fn a_directory_that_both_computers_change_is_never_stale() {
     always(|| {
         race(Setup {
             is_contended: true,

@@ -1,6 +1,6 @@
 //! The kernel's pages, size and lock of one file, after fs/fuse and mm/truncate.c.
 
-use super::{Cell, Machine, PAGE_CELLS, PAGES};
+use super::{Cell, Computer, PAGE_CELLS, PAGES};
 use crate::coherence::file::WritePath;
 use crate::coherence::model::Linux;
 use crate::coherence::model::schedule::{draw, one_in, preempt, sleep_ms, spawn};
@@ -95,7 +95,7 @@ impl Inode {
     }
 }
 
-impl Machine {
+impl Computer {
     /// Sends a request. The mount receives it later, and the caller continues later still.
     async fn request<T>(&self, handler: impl Future<Output = T>) -> T {
         preempt().await;

@@ -1,4 +1,4 @@
-//! Programs on two machines share one open file. Each cell and size that they see must be one that the file has had since
+//! Programs on two computers share one open file. Each cell and size that they see must be one that the file has had since
 //! the last change that returned, and every call must end.
 
 mod kernel;
@@ -20,7 +20,7 @@ type Cell = u8;
 const PAGE_CELLS: usize = 4;
 const PAGES: usize = 32;
 const FIRST_LEN: usize = 2 * PAGE_CELLS;
-const PROGRAMS_PER_MACHINE: usize = 3;
+const PROGRAMS_PER_COMPUTER: usize = 3;
 const CALLS_PER_PROGRAM: usize = 6;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ struct Setup {
     changes: &'static [Call],
     /// Changes are made under a lock, and reads with or without it.
     uses_lock: bool,
-    /// All programs run on one machine, whose mount never learns of a change elsewhere.
+    /// All programs run on one computer, whose mount never learns of a change elsewhere.
     is_unshared: bool,
     /// All truncations are to this size, which is not above the first.
     truncates_to: Option<usize>,
@@ -83,17 +83,17 @@ struct Cluster {
 
 /// A call that changes the file.
 struct Change {
-    machine: char,
+    computer: char,
     call: Call,
     cell: Cell,
     returned_at: usize,
 }
 
-struct Machine {
+struct Computer {
     name: char,
     setup: Setup,
     cluster: Rc<Cluster>,
-    other: RefCell<Weak<Machine>>,
+    other: RefCell<Weak<Computer>>,
     inode: Inode,
     core: RefCell<FileState>,
     calls: Arc<Calls>,
@@ -101,15 +101,15 @@ struct Machine {
     acknowledged: watch::Sender<usize>,
 }
 
-fn start(setup: Setup) -> [Rc<Machine>; 2] {
+fn start(setup: Setup) -> [Rc<Computer>; 2] {
     let cluster = Rc::new(Cluster {
         history: RefCell::new(History::new(vec![Cell::MAX; FIRST_LEN])),
         file_lock: Mutex::default(),
         changes: RefCell::default(),
         clock: Shared::default(),
     });
-    let machines = ['a', 'b'].map(|name| {
-        Rc::new(Machine {
+    let computers = ['a', 'b'].map(|name| {
+        Rc::new(Computer {
             name,
             setup: Setup {
                 linux: KERNELS[draw(0..KERNELS.len())],
@@ -124,22 +124,22 @@ fn start(setup: Setup) -> [Rc<Machine>; 2] {
             acknowledged: watch::Sender::new(0),
         })
     });
-    for (machine, other) in machines.iter().zip(machines.iter().rev()) {
-        machine.other.replace(Rc::downgrade(other));
-        machine.inode.size.set(FIRST_LEN);
-        let mut core = machine.core.borrow_mut();
-        core.raise_size_bound(machine.current().size);
-        core.handle_opened(machine.current().contents, false);
+    for (computer, other) in computers.iter().zip(computers.iter().rev()) {
+        computer.other.replace(Rc::downgrade(other));
+        computer.inode.size.set(FIRST_LEN);
+        let mut core = computer.core.borrow_mut();
+        core.raise_size_bound(computer.current().size);
+        core.handle_opened(computer.current().contents, false);
     }
-    machines
+    computers
 }
 
-impl Machine {
-    /// Whether one of these calls has run on this machine since `time`.
+impl Computer {
+    /// Whether one of these calls has run on this computer since `time`.
     fn has_run(&self, calls: &[Call], time: usize) -> bool {
         let changes = self.cluster.changes.borrow();
         let mut recent = changes.iter().filter(|change| change.returned_at > time);
-        recent.any(|change| change.machine == self.name && calls.contains(&change.call))
+        recent.any(|change| change.computer == self.name && calls.contains(&change.call))
     }
 
     fn check_interruption(&self, call: Call, began_at: usize) {
@@ -165,7 +165,7 @@ impl Machine {
         let number = cluster.changes.borrow().len();
         let cell = number as Cell + 1;
         let change = Change {
-            machine: self.name,
+            computer: self.name,
             call,
             cell,
             returned_at: usize::MAX,
@@ -281,19 +281,19 @@ impl Machine {
 }
 
 async fn race(setup: Setup) {
-    let machines = start(setup);
-    let used = machines.iter().take(if setup.is_unshared { 1 } else { 2 });
-    let programs = used.cycle().take(2 * PROGRAMS_PER_MACHINE);
-    for program in Vec::from_iter(programs.map(|machine| spawn(machine.clone().run_program()))) {
+    let computers = start(setup);
+    let used = computers.iter().take(if setup.is_unshared { 1 } else { 2 });
+    let programs = used.cycle().take(2 * PROGRAMS_PER_COMPUTER);
+    for program in Vec::from_iter(programs.map(|computer| spawn(computer.clone().run_program()))) {
         program.await.ok();
     }
     sleep_ms(10_000..10_001).await;
-    for machine in &machines {
-        check(machine.core.borrow().is_idle(), || {
-            format!("work is left: {:?}", machine.core)
+    for computer in &computers {
+        check(computer.core.borrow().is_idle(), || {
+            format!("work is left: {:?}", computer.core)
         });
         for call in [Call::Splice, Call::SeekEnd, Call::Read] {
-            machine.observe(call).await;
+            computer.observe(call).await;
         }
     }
 }
@@ -311,7 +311,7 @@ fn a_change_is_visible_when_its_call_returns() {
 }
 
 #[test]
-fn the_programs_of_one_machine_see_each_others_changes() {
+fn the_programs_of_one_computer_see_each_others_changes() {
     always(|| {
         race(Setup {
             is_unshared: true,
@@ -371,8 +371,8 @@ fn stalled_dataservers_leave_no_old_page_and_no_hung_call() {
 #[test]
 fn a_dirty_page_undoes_no_direct_write() {
     always(|| async {
-        let [machine, _other] = start(Setup::default());
-        let mapper = machine.clone();
+        let [computer, _other] = start(Setup::default());
+        let mapper = computer.clone();
         let stores = spawn(async move {
             for at in (0..FIRST_LEN).step_by(2) {
                 assert!(mapper.store(at, 1).await.is_ok());
@@ -381,15 +381,15 @@ fn a_dirty_page_undoes_no_direct_write() {
         });
         for at in (1..FIRST_LEN).step_by(2) {
             assert!(
-                machine
+                computer
                     .direct_write(Some(at), &[2], one_in(2))
                     .await
                     .is_ok()
             );
         }
         stores.await.ok();
-        machine.drop_pages(0..PAGES).await;
-        let file = machine.cluster.history.borrow().last().clone();
+        computer.drop_pages(0..PAGES).await;
+        let file = computer.cluster.history.borrow().last().clone();
         check(file == [1, 2].repeat(FIRST_LEN / 2), || {
             format!("a write is lost: {file:?}")
         });
@@ -400,10 +400,10 @@ fn a_dirty_page_undoes_no_direct_write() {
 fn a_dirty_page_undoes_no_append() {
     const RECORDS: usize = 6;
     always(|| async {
-        let [machine, _other] = start(Setup::default());
-        let append = async || assert!(machine.direct_write(None, &[2], false).await.is_ok());
+        let [computer, _other] = start(Setup::default());
+        let append = async || assert!(computer.direct_write(None, &[2], false).await.is_ok());
         append().await;
-        let mapper = machine.clone();
+        let mapper = computer.clone();
         let stores = spawn(async move {
             for _ in 0..2 * RECORDS {
                 assert!(mapper.store(FIRST_LEN, 1).await.is_ok());
@@ -415,8 +415,8 @@ fn a_dirty_page_undoes_no_append() {
             append().await;
         }
         stores.await.ok();
-        machine.drop_pages(0..PAGES).await;
-        let file = machine.cluster.history.borrow().last().clone();
+        computer.drop_pages(0..PAGES).await;
+        let file = computer.cluster.history.borrow().last().clone();
         check(file[FIRST_LEN + 1..] == [2; RECORDS], || {
             format!("a record is lost: {file:?}")
         });
@@ -474,7 +474,7 @@ fn counterexample_a_buffered_write_races_with_a_truncation() {
 }
 
 #[test]
-fn counterexample_a_read_races_with_truncations_on_two_machines() {
+fn counterexample_a_read_races_with_truncations_on_two_computers() {
     sometimes("Read was interrupted", 0, || {
         race(Setup {
             is_exact: true,

@@ -3,7 +3,7 @@
 //! A write reaches the cluster at once, and `fsync` waits for the other mount's acknowledgement.
 
 use super::kernel::Interrupted;
-use super::{Cell, Machine, PAGE_CELLS, Setup};
+use super::{Cell, Computer, PAGE_CELLS, Setup};
 use crate::coherence::call::Verdict;
 use crate::coherence::driver::calls::{Calls, FileHost};
 use crate::coherence::file::ranges::{Serial, page_len};
@@ -28,7 +28,7 @@ fn cells(bytes: u64) -> usize {
     (bytes / self::bytes(1)) as usize
 }
 
-impl FileHost for Rc<Machine> {
+impl FileHost for Rc<Computer> {
     fn calls(&self) -> &Arc<Calls> {
         &self.calls
     }
@@ -56,7 +56,7 @@ impl FileHost for Rc<Machine> {
     }
 }
 
-impl Machine {
+impl Computer {
     pub fn trace(&self, line: impl FnOnce() -> String) {
         trace(|| format!("{} (size {}): {}", self.name, self.inode.size.get(), line()));
     }
