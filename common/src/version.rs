@@ -144,7 +144,7 @@ pub struct Build {
 }
 
 impl Build {
-    /// This program.
+    /// The build of the running program.
     pub fn current() -> Build {
         Build {
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -28,7 +28,7 @@ struct Node {
     /// The contents of a file, or the target of a symbolic link.
     bytes: Vec<u8>,
     names: HashMap<OsString, u64>,
-    /// The same names in creation order.
+    /// The entries of `names` in creation order.
     listed: BTreeMap<u64, (OsString, u64)>,
 }
 

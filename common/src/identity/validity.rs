@@ -27,11 +27,11 @@ pub struct Validity {
 /// The stage of a certificate's life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// It needs no renewal yet.
+    /// The certificate needs no renewal yet.
     Valid,
-    /// Its holder should renew it.
+    /// The holder should renew the certificate.
     Due,
-    /// It expires within 30 days, and its renewal is late.
+    /// The certificate expires within 30 days, and its renewal is late.
     Expiring,
     /// Peers refuse it.
     Expired,

@@ -41,7 +41,7 @@ pub enum Refusal {
     /// No name, several names, or one that is not a peer name.
     #[error("the certificate must carry exactly one name quarry://CLUSTER/ROLE/ID: {0}")]
     NoName(String),
-    /// Another peer of this cluster.
+    /// The certificate belongs to another peer of this cluster.
     #[error("expected {expected}, but the certificate belongs to {found}{}: check the server id and the address", role_hint(.expected, .found))]
     OtherPeer {
         /// The peer that was dialled.

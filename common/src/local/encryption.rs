@@ -17,7 +17,7 @@ const DECLARATION: &str = "user.quarry.encrypted";
 pub enum Encryption {
     /// The kernel does not encrypt it.
     None,
-    /// It has an fscrypt policy.
+    /// The directory has an fscrypt policy.
     Fscrypt,
     /// All devices under the file system use dm-crypt.
     Luks,
@@ -44,7 +44,7 @@ impl Encryption {
         }
     }
 
-    /// Its name in tables and JSON.
+    /// The name of this kind of encryption in tables and JSON.
     pub fn name(self) -> &'static str {
         match self {
             Encryption::None => "none",

@@ -86,7 +86,7 @@ pub fn covers(row: &Row, disk: DiskId) -> Vec<EpochRange> {
     merged(held.chain(present).collect())
 }
 
-/// The same epochs, ascending, in ranges that do not touch each other.
+/// Sorts `ranges`, and merges those that overlap or touch.
 pub fn merged(mut ranges: Vec<EpochRange>) -> Vec<EpochRange> {
     ranges.sort_by_key(|range| range.first);
     let mut merged: Vec<EpochRange> = Vec::with_capacity(ranges.len());

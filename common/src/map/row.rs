@@ -31,9 +31,9 @@ pub struct Member {
 /// Whether a member has all chunks of its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberState {
-    /// It is backfilling the chunks that were sealed before it joined.
+    /// The member is backfilling the chunks that were sealed before it joined.
     Filling,
-    /// It has all chunks.
+    /// The member has all chunks of its group.
     Complete,
 }
 

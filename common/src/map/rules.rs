@@ -30,9 +30,9 @@ const CLOSED: u8 = 5;
 pub enum Domain {
     /// The dataservers with one `host` label.
     Host,
-    /// Those with one `rack` label.
+    /// The dataservers with one `rack` label.
     Rack,
-    /// Those with one `zone` label.
+    /// The dataservers with one `zone` label.
     Zone,
 }
 
@@ -72,7 +72,7 @@ impl FromStr for Domain {
 pub struct Rules<'a> {
     /// The disks of its device class in ascending order, or `None` if it uses all disks.
     pub disks: Option<&'a [DiskId]>,
-    /// Its failure domain.
+    /// The pool's kind of failure domain.
     pub domain: Domain,
     /// The most members of a group in one domain. They are on different hosts.
     pub per_domain: usize,

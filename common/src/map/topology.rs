@@ -42,7 +42,7 @@ pub struct Disk {
     pub server: ServerId,
     /// The directory on that server.
     pub path: String,
-    /// Its weight in placement: its share of the file system's capacity, in MiB, at least 1.
+    /// The disk's weight in placement: its share of the file system's capacity, in MiB, at least 1.
     pub weight: u32,
     /// Whether it takes part in placement.
     pub state: DiskState,
@@ -55,7 +55,7 @@ pub struct Disk {
 pub enum DiskState {
     /// Placement uses the disk.
     In,
-    /// It stays readable while its groups move.
+    /// The disk stays readable while its groups move.
     Draining,
     /// Placement does not use the disk.
     Out,

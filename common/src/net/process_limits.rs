@@ -10,7 +10,7 @@ pub struct ProcessLimits {
     /// The smallest buffer that the kernel granted to one of its UDP sockets, in bytes. It is at most the requested
     /// [`BUFFER_LEN`](super::BUFFER_LEN).
     pub socket_buffer_len: u64,
-    /// Its limit on open files; `u64::MAX` if it has none.
+    /// The process's limit on open files; `u64::MAX` if it has none.
     pub open_files_max: u64,
 }
 

@@ -68,7 +68,7 @@ const INITIAL_RTT: Duration = Duration::from_millis(50);
 /// for what it sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum LinkProfile {
-    /// Both ends on this machine: datagrams of up to 65,507 bytes, no segmentation offload.
+    /// Both ends are on this computer: datagrams of up to 65,507 bytes, no segmentation offload.
     Loopback,
     /// Ethernet frames of 1,500 bytes, with segmentation offload.
     Ethernet,

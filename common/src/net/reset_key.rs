@@ -118,7 +118,7 @@ mod tests {
         token
     }
 
-    /// Otherwise an upgraded server could not reset the connections of the release before it.
+    /// If the tokens changed, an upgraded server could not reset the connections of the release before it.
     #[test]
     fn reset_tokens_are_stable_across_releases() {
         let token = token(ids(1, 0), b"connection id");

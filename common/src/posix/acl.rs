@@ -28,11 +28,11 @@ const NO_ID: u32 = u32::MAX;
 pub enum Whose {
     /// The owner.
     Owner,
-    /// Another user.
+    /// A user named by uid.
     User(Uid),
     /// The group of the file.
     Group,
-    /// Another group.
+    /// A group named by gid.
     NamedGroup(Gid),
     /// The upper bound on the permissions of named users and of all groups.
     Mask,
@@ -84,9 +84,9 @@ impl Whose {
 /// An ACL entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its subject.
+    /// The user, group or class that the entry applies to.
     pub whose: Whose,
-    /// Its `rwx` permission bits.
+    /// The entry's `rwx` permission bits.
     pub may: u16,
 }
 
@@ -124,7 +124,7 @@ pub enum AclFault {
     /// The entry for the owner, the group or others is missing.
     #[error("invalid access control list: the owner, group and other entries are required")]
     MissingClass,
-    /// There are named entries but no mask.
+    /// The ACL has named entries but no mask.
     #[error("invalid access control list: named users and groups require a mask entry")]
     MissingMask,
 }

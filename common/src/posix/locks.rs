@@ -27,7 +27,7 @@ pub enum LockMode {
 /// A locked or requested byte range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Held {
-    /// Its first byte.
+    /// The offset of the range's first byte.
     pub start: u64,
     /// The byte after its last one.
     pub end: u64,

@@ -54,7 +54,7 @@ impl ClientId {
         ClientId::alone(NEXT.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// The same connection, within the share of `uid`.
+    /// This connection's id, counted within the share of `uid`.
     #[doc(hidden)]
     #[must_use]
     pub fn of_user(self, uid: Uid) -> ClientId {
@@ -62,7 +62,7 @@ impl ClientId {
         ClientId { user, ..self }
     }
 
-    /// The same connection, within the share to which `other` belongs.
+    /// This connection's id, counted within the share to which `other` belongs.
     #[doc(hidden)]
     #[must_use]
     pub fn sharing_with(self, other: ClientId) -> ClientId {

@@ -24,7 +24,7 @@ pub type CertificateHash = [u8; 32];
 /// A secret key and its number.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Key {
-    /// Its number, never reused.
+    /// The key's number, which is never reused.
     pub number: KeyNumber,
     /// The key.
     pub secret: [u8; 32],

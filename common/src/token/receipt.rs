@@ -46,7 +46,7 @@ pub struct Durable {
     pub epoch: Epoch,
     /// Bytes that are durable.
     pub len: u32,
-    /// Their CRC.
+    /// The CRC of the durable bytes.
     pub crc: Crc,
 }
 
@@ -95,10 +95,10 @@ impl Durable {
 /// Why a receipt is rejected. The text follows "the receipt for chunk C of pool P".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReceiptFault {
-    /// It has more MACs than a placement group can have members.
+    /// The receipt has more MACs than a placement group can have members.
     #[error("has {0} MACs")]
     TooManyMacs(usize),
-    /// This member did not sign it.
+    /// This member did not sign the receipt.
     #[error("lacks a MAC from disk {0}")]
     MissingMac(DiskId),
     /// The MAC of this member is wrong, or its key is unknown.

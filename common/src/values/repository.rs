@@ -52,7 +52,7 @@ impl Address {
         self.with_directory(|path| std::path::absolute(path).ok())
     }
 
-    /// Also resolves the symbolic links and `..` of a directory that exists.
+    /// Makes a directory absolute and, if it exists, resolves its symbolic links and `..`.
     pub fn resolved(self) -> Address {
         self.absolute()
             .with_directory(|path| path.canonicalize().ok())

@@ -42,7 +42,7 @@ impl Nanos {
         )
     }
 
-    /// The same time for calendar arithmetic.
+    /// This time as a `jiff` timestamp, for calendar arithmetic.
     pub fn timestamp(self) -> jiff::Timestamp {
         jiff::Timestamp::from_nanosecond(self.0.into()).expect("jiff covers the years 1677 to 2262")
     }

@@ -17,11 +17,11 @@ pub struct Typed<T> {
 /// Why a text is not a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Problem {
-    /// It does not look like a value of this kind.
+    /// The text does not look like a value of this kind.
     Syntax,
-    /// It is beyond the largest value.
+    /// The value exceeds the largest of its kind.
     Overflow,
-    /// It looks like a value, but is ambiguous or impossible for this reason.
+    /// The text looks like a value, but is ambiguous or impossible for this reason.
     Other(String),
 }
 

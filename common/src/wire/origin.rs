@@ -24,7 +24,7 @@ pub fn host_name() -> String {
 /// The process behind a connection. Nothing verifies this, so no permission depends on it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
-    /// The same in all connections of one client.
+    /// The number that all connections of one client share.
     pub process: ProcessNumber,
     /// The host name.
     pub machine: String,

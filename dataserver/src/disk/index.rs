@@ -101,7 +101,7 @@ pub struct Index {
     mark: PathBuf,
     /// Set after recovery. From then on, damage to the index fails the disk.
     health: OnceLock<Arc<Health>>,
-    /// This lock also serializes all changes, because the counts are written in the same batch as the entries.
+    /// The counts. Their lock also serializes all changes, because the counts are written in the same batch as the entries.
     counts: Mutex<Counts>,
     /// A copy of the stored segment states. Locked after `counts`.
     segments: Mutex<BTreeMap<SegmentId, SegmentState>>,

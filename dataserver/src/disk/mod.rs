@@ -107,7 +107,7 @@ impl Default for DiskOptions {
 /// The state of a chunk on a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChunkState {
-    /// It is being written; length and CRC are those of its last flush.
+    /// The chunk is being written; length and CRC are those of its last flush.
     Open,
     /// This replica has its final length.
     Sealed,

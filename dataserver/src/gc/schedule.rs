@@ -39,7 +39,7 @@ pub enum Step {
     Begin,
     /// Report one page of a group's chunks to the metaservers.
     Ask {
-        /// Its pool.
+        /// The group's pool.
         pool: PoolId,
         /// The group, and the `pg_count` that it belongs to.
         pg: (PgId, u32),

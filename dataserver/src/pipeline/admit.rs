@@ -27,7 +27,7 @@ pub struct Admitted {
 pub struct Next {
     /// The disk.
     pub disk: DiskId,
-    /// Its server.
+    /// The disk's server.
     pub server: ServerId,
     /// The server's address.
     pub address: String,

@@ -38,7 +38,7 @@ pub struct HopPosition {
 pub struct SyncPoint {
     /// Bytes from the start of the chunk.
     pub len: u32,
-    /// Their CRC.
+    /// The CRC of the first `len` bytes.
     pub crc: Crc,
     /// Whether the chunk ends here.
     pub seal: bool,

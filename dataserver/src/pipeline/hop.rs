@@ -28,7 +28,7 @@ use tokio::sync::mpsc;
 /// waits for the frame's checksum, so a damaged frame is never forwarded whole.
 const SLICE_LEN: usize = 256 << 10;
 
-/// Each slice is gathered into a buffer with the alignment of direct IO, so that the disk writes it without a copy.
+/// The alignment of the buffer in which a slice is gathered. It suits direct IO, so the disk writes without a copy.
 const SLICE_ALIGNMENT: usize = 4 << 10;
 
 /// Limit on slices queued for forwarding. With the disk queue and the connection windows, this

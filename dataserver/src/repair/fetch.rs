@@ -35,7 +35,7 @@ pub struct ExpectedChunk {
     pub chunk: ChunkId,
     /// The number of bytes to fetch, from the start of the chunk.
     pub len: u32,
-    /// Their CRC.
+    /// The CRC of the first `len` bytes.
     pub crc: Crc,
 }
 

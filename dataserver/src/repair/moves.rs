@@ -117,7 +117,7 @@ pub(super) async fn copy(
     }
 }
 
-/// Those of `sources` that are up and have everything that `disk` lacks of the chunk's group.
+/// The disks among `sources` that are up and have everything that `disk` lacks of the chunk's group.
 fn full_sources(
     node: &Node,
     disk: DiskId,

@@ -11,7 +11,7 @@ const IDLE_AFTER: Duration = Duration::from_millis(750);
 /// While it is in use, a scrub occupies its disk for at most one part in this many of the time.
 const SHARE: u32 = 12;
 
-/// It also reads at most this many bytes per second, which limits the CPU time on fast disks.
+/// The most bytes per second that a scrub reads from a disk in use, which limits the CPU time on fast disks.
 const BUSY_BYTES_PER_SECOND: u64 = 32 << 20;
 
 /// The interval at which a pause checks for idleness and shutdown.

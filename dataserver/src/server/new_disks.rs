@@ -12,7 +12,7 @@ use std::path::PathBuf;
 #[derive(Clone, Debug)]
 pub struct RecordedDisk {
     pub id: DiskId,
-    /// Its last path, resolved.
+    /// The disk's last path, resolved.
     pub path: PathBuf,
     pub state: DiskState,
     /// 0 if it was never opened, and so never held data.
@@ -24,7 +24,7 @@ pub struct RecordedDisk {
 pub struct EmptyDirectory {
     /// As configured.
     pub path: PathBuf,
-    /// The same, resolved.
+    /// The resolved form of `path`.
     pub resolved: PathBuf,
     pub exists: bool,
     /// Whether it is on the root file system.

@@ -41,7 +41,7 @@ pub enum Wait {
 pub enum Event {
     /// A request that holds the directory's lock has arrived.
     Locked,
-    /// Such a request is about to reply.
+    /// A request that holds the directory's lock is about to reply.
     Unlocked,
     /// Dentries that may still be right are no longer covered by the invalidation stream.
     Expire(Batch, Wait),

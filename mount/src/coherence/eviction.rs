@@ -31,7 +31,7 @@ pub struct InodeCache<K, T> {
 #[derive(Debug)]
 struct Entry<T> {
     value: T,
-    /// Its counter is the FUSE lookup count.
+    /// The inode's record, whose counter is the FUSE lookup count.
     record: Record,
     /// The number of sweeps that this entry still survives.
     rounds: u8,

@@ -90,9 +90,9 @@ pub struct DentryKey(u64);
 /// The kinds of extended attributes that an inode has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct HasXattrs {
-    /// It has at least one extended attribute.
+    /// Whether the inode has at least one extended attribute.
     pub any: bool,
-    /// It has an access control list.
+    /// Whether the inode has an access control list.
     pub lists: bool,
 }
 

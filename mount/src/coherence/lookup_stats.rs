@@ -25,7 +25,7 @@ const DOUBLINGS_MAX: u32 = 6;
 /// The lookups in one directory.
 #[derive(Debug, Default)]
 struct Lookups {
-    /// Their number since the last listing.
+    /// The number of lookups since the last listing.
     count: u64,
     /// The hash of the latest name.
     latest: u64,

@@ -123,7 +123,7 @@ pub struct Entry<'a> {
     position: u64,
     kind: FileType,
     name: &'a [u8],
-    /// These count as a lookup, except for `.` and `..`. With `None`, the kernel looks the name up
+    /// The entry's attributes, which count as a lookup, except for `.` and `..`. With `None`, the kernel looks the name up
     /// on first use.
     attr: Option<&'a Attr>,
 }

@@ -87,7 +87,7 @@ struct Operation {
     /// The file that it changes while bypassing the page cache. The kernel invalidates the pages
     /// after the reply, but not if the caller is killed first.
     contents: Option<INodeNo>,
-    /// Its dependence on the invalidation stream.
+    /// The request's dependence on the invalidation stream.
     stream: StreamUse,
 }
 

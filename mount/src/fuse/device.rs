@@ -67,7 +67,7 @@ pub struct Device(Arc<Shared>);
 struct Shared {
     dispatcher: Dispatcher<FileSystem>,
     state: Arc<MountState>,
-    /// Each with the number of reads that it has finished and dispatched.
+    /// The reader threads, each with the number of reads that it has finished and dispatched.
     threads: Mutex<Vec<(JoinHandle<()>, Arc<AtomicU64>)>>,
     /// The buffers of the threads that do not run.
     buffers: Mutex<Vec<Buffer>>,

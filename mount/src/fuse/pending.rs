@@ -34,11 +34,11 @@ const CRASHES_MAX: u64 = 3;
 /// Whether an unanswered request can be cancelled or repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// It can be repeated, but a pause waits for it.
+    /// The request can be repeated, but a pause waits for it.
     Closing,
-    /// It can be cancelled and repeated.
+    /// The request can be cancelled and repeated.
     Idempotent,
-    /// It must not be applied twice.
+    /// The request must not be applied twice.
     Change,
 }
 

@@ -17,7 +17,7 @@ pub enum Entry {
     Request(Vec<u8>),
     /// An inode that the kernel has. The counter is its lookup count.
     Inode(InodeId),
-    /// The same for an inode in a snapshot.
+    /// An inode in a snapshot that the kernel has. The counter is its lookup count.
     SnapshotInode(SavedSnapshotInode),
     /// A name in a directory that the kernel may have cached, or whose absence it may have.
     Name(InodeId, Vec<u8>),

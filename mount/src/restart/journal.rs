@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 /// The journal's entries in one store.
 pub struct StoredJournal {
     store: Arc<Store>,
-    /// They are not dropped with the journal, because a process that ends with an error must leave them to the next.
+    /// The records, which are not dropped with the journal: a process that ends with an error must leave them to the next.
     records: Mutex<HashMap<u64, ManuallyDrop<Record>>>,
 }
 

@@ -22,7 +22,7 @@ pub struct Risks {
 }
 
 struct Marked {
-    /// This also keeps the key from being reused.
+    /// The file at risk. The weak reference also keeps its key from being reused.
     file: Weak<SharedFile>,
     /// The file's count of failed appends that need no report any more.
     reported_losses: u64,

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::{io, ptr, slice};
 
-/// This holds the longest entry: three pages of a listing with the longest names.
+/// The length of a segment, which must hold the longest entry: three pages of a listing with the longest names.
 const SEGMENT_LEN: usize = 4 << 20;
 
 const WORD_LEN: usize = size_of::<u64>();
@@ -254,7 +254,7 @@ pub fn read_all(file: &File) -> Result<Vec<(Entry, u64)>> {
 pub struct Slot {
     pub entry: Entry,
     counter: u64,
-    /// Its place in the file.
+    /// The entry's offset in the store's file.
     pub offset: usize,
 }
 

@@ -65,7 +65,7 @@ pub struct SnapshotInode {
     inode: InodeId,
     /// The directory in which it was looked up.
     parent: INodeNo,
-    /// Its kinds of extended attributes, which never change.
+    /// The inode's kinds of extended attributes, which never change.
     pub xattrs: HasXattrs,
 }
 

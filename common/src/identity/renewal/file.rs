@@ -40,7 +40,7 @@ impl IdentityFile {
         IdentityFile { path, format }
     }
 
-    /// Its absolute path.
+    /// The file's absolute path.
     pub fn path(&self) -> &Path {
         &self.path
     }

@@ -14,15 +14,15 @@ const ASK_ANYWAY: Duration = Duration::from_secs(3600);
 /// How the identity in a file relates to the one in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stored {
-    /// It is the one in use.
+    /// The stored identity is the one in use.
     Same,
-    /// It has the same key and expires earlier, so the file needs an update.
+    /// The stored identity has the same key and expires earlier, so the file needs an update.
     Older,
-    /// Another process has renewed it.
+    /// Another process has renewed the stored identity.
     Renewed,
-    /// It has a new key, and can replace the one in use.
+    /// The stored identity has a new key, and can replace the one in use.
     Reissued,
-    /// It must be neither used nor overwritten.
+    /// The stored identity must be neither used nor overwritten.
     Unrelated,
 }
 

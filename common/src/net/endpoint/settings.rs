@@ -14,7 +14,7 @@ use std::sync::{Arc, RwLock};
 pub(super) struct Settings {
     pub(super) identity: Arc<Identity>,
     pub(super) dial: Arc<rustls::ClientConfig>,
-    /// Each connection replaces its transport parameters: see [`Settings::accept_on`].
+    /// The configuration for incoming connections. [`Settings::accept_on`] replaces its transport parameters for each.
     pub(super) accept: Arc<quinn::ServerConfig>,
 }
 

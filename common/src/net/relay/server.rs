@@ -26,7 +26,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 const HANDSHAKES_MAX: usize = 32;
 const REMEMBERED_FOR: Duration = Duration::from_secs(1);
 
-/// The other relays that a refusal suggests.
+/// The most alternative relays that a refusal suggests.
 const SUGGESTED_MAX: usize = 3;
 
 /// The `host:port` of every server.

@@ -24,7 +24,7 @@ const RECEIVE_SEGMENTS: usize = 2;
 /// One of the sockets that share a port.
 #[derive(Debug)]
 pub(super) struct Udp {
-    /// They close together, because the kernel renumbers the others when one closes.
+    /// All sockets of the port. They close together, because the kernel renumbers the others when one closes.
     group: Arc<[(AsyncFd<UdpSocket>, UdpSocketState)]>,
     index: usize,
     /// While the socket is full, a second descriptor of it that is watched for space.

@@ -21,9 +21,9 @@ const CHANGE_NAMES: u16 = 3;
 /// An inode in a delegated tree, as it will be once its changes are committed.
 #[derive(Clone, Debug)]
 pub struct Inode {
-    /// Its attributes. `stored` is left to the caller.
+    /// The inode's attributes. `stored` is left to the caller.
     pub attr: Attr,
-    /// Its extended attributes, including ACLs. Every ACL in it is valid.
+    /// The inode's extended attributes, including ACLs. Every ACL among them is valid.
     xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
@@ -215,12 +215,12 @@ impl Inode {
         Ok(Inode::inheriting(attr, default_acl.as_ref()))
     }
 
-    /// This directory has a new entry of that type.
+    /// Updates this directory's size, link count and times for a new entry of type `kind`.
     pub fn entry_added(&mut self, kind: FileKind, time: Nanos) {
         self.count_entry(kind, 1, time);
     }
 
-    /// This directory has lost an entry of that type.
+    /// Updates this directory's size, link count and times for a removed entry of type `kind`.
     pub fn entry_removed(&mut self, kind: FileKind, time: Nanos) {
         self.count_entry(kind, -1, time);
     }

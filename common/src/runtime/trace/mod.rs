@@ -27,7 +27,7 @@ tokio::task_local! {
 /// Something that a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// Its turn in an admission queue or a disk's queue.
+    /// The request's turn in an admission queue or a disk's queue.
     Queue,
     /// The leader's confirmation that it still leads, before a read.
     Barrier,
@@ -58,7 +58,7 @@ impl Phase {
         Phase::Replica,
     ];
 
-    /// Its name in logs.
+    /// The phase's name in logs.
     pub fn name(self) -> &'static str {
         match self {
             Phase::Queue => "queue",
@@ -89,7 +89,7 @@ pub enum Class {
 }
 
 impl Class {
-    /// Its name in metrics.
+    /// The class's name in metrics.
     pub fn name(self) -> &'static str {
         match self {
             Class::Read => "read",

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 pub enum HostLoss {
     /// A disk or a shard has not reported yet.
     Unknown,
-    /// There is a host that no other could replace. Its loss takes no space, and leaves the pool degraded.
+    /// The pool has a host that no other could replace. Its loss takes no space, and leaves the pool degraded.
     NoSpareHost,
     /// The data of any host can be rebuilt.
     Fits,

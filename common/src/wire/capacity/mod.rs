@@ -125,7 +125,7 @@ fn usable(disk: &DiskStatus) -> u64 {
 pub struct PoolCapacity {
     /// The pool.
     pub pool: PoolId,
-    /// Its name.
+    /// The pool's name.
     pub name: String,
     /// The file data that it could hold on empty disks.
     pub size: u64,
@@ -153,7 +153,7 @@ pub struct Capacity {
     pub raw: Raw,
     /// The part of the used space that the chunks of all pools explain.
     pub stored: Breakdown,
-    /// Its pools, in the order of the status.
+    /// The space of each pool, in the order of the status.
     pub pools: Vec<PoolCapacity>,
 }
 

@@ -70,7 +70,7 @@ pub struct WantedChunk {
     pub pool: PoolId,
     /// The chunk.
     pub chunk: ChunkId,
-    /// Its committed length in bytes.
+    /// The chunk's committed length in bytes.
     pub len: u32,
     /// The right to read it.
     pub capability: Capability,

@@ -44,7 +44,7 @@ pub struct ConvertChunk {
     pub source_pool: PoolId,
     /// The replicated chunk.
     pub source: ChunkId,
-    /// Its committed length. A replica may be longer.
+    /// The committed length of the replicated chunk. A replica may be longer.
     pub len: u32,
     /// The CRC of those bytes.
     pub crc: Crc,

@@ -72,15 +72,15 @@ pub enum Inspected {
 /// How a replica compares with the committed chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
-    /// It has the committed bytes. It may be longer, or still open.
+    /// The replica has the committed bytes. It may be longer, or still open.
     Good,
     /// The disk does not have it, or its file is gone.
     Missing,
-    /// It is shorter than the committed length, or its file was truncated.
+    /// The replica is shorter than the committed length, or its file was truncated.
     Short {
         /// The bytes of the chunk that are there.
         len: u32,
     },
-    /// It is quarantined, unreadable or damaged, or has other bytes than were committed.
+    /// The replica is quarantined, unreadable or damaged, or has other bytes than were committed.
     Corrupt,
 }

@@ -59,7 +59,7 @@ pub enum WriteReply {
     Ack {
         /// Bytes from the start of the chunk.
         len: u32,
-        /// Their CRC.
+        /// The CRC of the first `len` bytes.
         crc: Crc,
         /// Whether it answers a `Seal`.
         sealed: bool,
@@ -249,7 +249,7 @@ pub enum MergePart {
         /// The length in bytes.
         len: u32,
     },
-    /// These bytes, from the metadata.
+    /// Bytes that were stored inline in the metadata.
     Inline(Bytes),
 }
 
@@ -331,7 +331,7 @@ pub enum DataReply {
     Pong,
     /// The chunk is durable on the disk that was asked.
     Merged {
-        /// Its length.
+        /// The length of the merged chunk.
         len: u32,
         /// The CRC of its bytes.
         crc: Crc,
@@ -362,9 +362,9 @@ pub enum DataReply {
 pub struct ReplicaInfo {
     /// Durable bytes.
     pub len: u32,
-    /// Their CRC.
+    /// The CRC of the durable bytes.
     pub crc: Crc,
-    /// Its state.
+    /// The replica's state.
     pub state: ReplicaState,
 }
 

@@ -30,7 +30,7 @@ pub enum Probe {
 /// The result of probing a disk or a link.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ProbeOutcome {
-    /// It works. A link's time excludes what its distance and its other traffic explain.
+    /// The probe succeeded in this time. A link's time excludes what its distance and its other traffic explain.
     Took(Duration),
     /// The disk has not finished in time, and its load does not explain that.
     Stalled,
@@ -50,11 +50,11 @@ pub enum ProbeOutcome {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ServerProbe {
     pub machine: ComputerId,
-    /// Its host name, unless the setting `host` overrides that.
+    /// The dataserver's host name, unless the setting `host` overrides that.
     pub host_name: Option<String>,
     /// Why it would refuse a client's write.
     pub refusal: Option<String>,
-    /// Its recent reads and writes.
+    /// The rate of the dataserver's recent reads and writes.
     pub bytes_per_second: u64,
     pub disks: Vec<(DiskId, ProbeOutcome)>,
     /// How long it has waited for the disks.

@@ -46,9 +46,9 @@ pub struct FileTicket {
 /// A range of a chunk that is contiguous in its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileRun {
-    /// Its offset in the file.
+    /// The range's offset in the file.
     pub file_at: u64,
-    /// Its length in bytes.
+    /// The range's length in bytes.
     pub len: u32,
 }
 

@@ -356,7 +356,7 @@ pub struct Members {
 /// The credentials and peers that a new metaserver needs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewMetaserver {
-    /// Its number.
+    /// The new metaserver's id.
     pub id: ServerId,
     /// The text of its identity file.
     pub identity: String,
@@ -387,14 +387,14 @@ pub struct MetaserverStatus {
     pub votes: bool,
     /// Whether it leads.
     pub leads: bool,
-    /// Its Raft progress; `None` if it does not respond.
+    /// The metaserver's Raft progress; `None` if it does not respond.
     pub standing: Option<RaftProgress>,
 }
 
 /// The Raft progress of a metaserver.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftProgress {
-    /// Its term.
+    /// The metaserver's Raft term.
     pub term: u64,
     /// Index of the last entry of its log.
     pub last_log: Option<u64>,
@@ -402,18 +402,18 @@ pub struct RaftProgress {
     pub applied: Option<u64>,
     /// Index of the last entry in its newest snapshot.
     pub snapshot: Option<u64>,
-    /// It began with an empty log and does not vote until it has caught up.
+    /// Whether the metaserver began with an empty log and does not vote until it has caught up.
     pub is_new: bool,
 }
 
 /// A user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// Its name, as in its certificate.
+    /// The user's name, as in its certificate.
     pub name: String,
-    /// Its uid.
+    /// The user's uid.
     pub uid: Uid,
-    /// Its groups, the first is that of new files.
+    /// The user's groups. The first is the group of new files.
     pub gids: Vec<Gid>,
     /// Whether it is a member of `quarry-admin`.
     pub admin: bool,
@@ -430,14 +430,14 @@ pub struct Registration {
     pub rack: String,
     /// The zone of the rack.
     pub zone: String,
-    /// Its data directories.
+    /// The dataserver's data directories.
     pub disks: Vec<DiskReport>,
 }
 
 /// A dataserver's report on one disk.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DiskReport {
-    /// Its id; `None` for an empty directory, which becomes a new disk.
+    /// The disk's id; `None` for an empty directory, which becomes a new disk.
     pub disk: Option<DiskId>,
     /// The directory.
     pub path: String,
@@ -488,7 +488,7 @@ pub struct Keys {
 pub struct Heartbeat {
     /// The epoch of its map.
     pub epoch: Epoch,
-    /// Its disks.
+    /// A report on each of the dataserver's disks.
     pub disks: Vec<DiskReport>,
 }
 
@@ -573,15 +573,15 @@ pub enum Liveness {
 pub struct ServerStatus {
     /// The server.
     pub server: ServerId,
-    /// Its address.
+    /// The dataserver's address.
     pub address: String,
-    /// Its failure domains.
+    /// The dataserver's `host` label.
     pub host: String,
     /// Whether the server responds. It may be up while its disks are down.
     pub serves: Liveness,
     /// Milliseconds since its last heartbeat, if the leader has seen one.
     pub heard_ms_ago: Option<u64>,
-    /// Its disks.
+    /// The dataserver's disks.
     pub disks: Vec<DiskStatus>,
 }
 
@@ -614,7 +614,7 @@ pub struct PgStatus {
     pub pg: PgId,
     /// The epoch of its row.
     pub epoch: Epoch,
-    /// Its positions.
+    /// The member at each position of the group, if there is one.
     pub members: Vec<Option<(DiskId, MemberState)>>,
     /// Whether members are the target and all complete.
     pub clean: bool,

@@ -283,7 +283,7 @@ pub struct Complete {
 pub struct CommittedChunk {
     /// The chunk.
     pub chunk: crate::ids::ChunkId,
-    /// Its committed length in bytes.
+    /// The chunk's committed length in bytes.
     pub len: u32,
     /// The CRC of those bytes.
     pub crc: crate::checksum::Crc,

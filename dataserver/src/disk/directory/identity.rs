@@ -517,7 +517,7 @@ mod tests {
         assert_eq!(start(11).previous, OpenNumber(0));
     }
 
-    /// Otherwise a dataserver that is killed while it waits for the metaservers would be refused forever.
+    /// Without the reuse, a dataserver that is killed while it waits for the metaservers would be refused forever.
     #[test]
     fn an_unregistered_start_reuses_its_open_number() {
         let dir = tempfile::tempdir().unwrap();

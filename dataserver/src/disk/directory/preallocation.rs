@@ -21,7 +21,7 @@ const FREE_PERCENT_MAX: u64 = 1;
 pub struct Preallocated(Arc<AtomicU64>);
 
 impl Preallocated {
-    /// Their sum.
+    /// The total of the disk's preallocated bytes that hold no data.
     pub fn len(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }

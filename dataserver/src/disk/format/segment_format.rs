@@ -49,7 +49,7 @@ const HEADER: Kind = Kind {
 };
 
 impl SegmentHeader {
-    /// Both copies, [`BATCHES_AT`] bytes.
+    /// Encodes both copies of the header, [`BATCHES_AT`] bytes in all.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = frame::encode(&HEADER, self);
         bytes.resize(SECTOR_LEN, 0);
@@ -103,7 +103,7 @@ pub struct RecordHead {
 }
 
 impl RecordHead {
-    /// Its length in bytes.
+    /// The length of an encoded head in bytes.
     pub const LEN: usize = 40;
     /// Heads start at multiples of this, so that a scan can find the next one after a damaged one.
     pub const ALIGN: usize = 8;

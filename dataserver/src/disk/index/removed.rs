@@ -9,9 +9,9 @@ const REMOVED_MAX: usize = 65_536;
 /// Removals that are not durable yet.
 #[derive(Default)]
 pub struct Removed {
-    /// Each chunk, with the number of flushes that had begun at its last removal.
+    /// The removed chunks, each with the number of flushes that had begun at its last removal.
     names: HashMap<ChunkName, u64>,
-    /// The same number for the last removal that was not tracked.
+    /// The number of flushes that had begun at the last removal that was not tracked.
     more: Option<u64>,
     /// Flushes that have begun.
     flushes: u64,

@@ -18,7 +18,7 @@ const GAP_LEN_MAX: u64 = 32 << 10;
 
 /// A record to read.
 struct Located {
-    /// Its position in the request.
+    /// The record's position in the request.
     slot: usize,
     name: ChunkName,
     segment: SegmentId,

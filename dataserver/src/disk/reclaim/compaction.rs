@@ -48,11 +48,11 @@ enum Moved {
 
 /// The outcome of trying to move one record.
 pub(in crate::disk) enum Move {
-    /// It is queued for the segment writer.
+    /// The record is queued for the segment writer.
     Begun(oneshot::Receiver<Result<()>>),
     /// The chunk is being deleted or replaced.
     Busy,
-    /// It is dead or bad.
+    /// The record is dead or bad, and is not moved.
     No,
 }
 

@@ -77,7 +77,7 @@ async fn a_power_cut_loses_nothing_that_was_acknowledged() {
     run(&format!("umount {mount}"));
 }
 
-/// Such a disk has no other way to reclaim space.
+/// A full disk has no other way to reclaim space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: scripts/test.sh --cluster"]
 async fn a_full_disk_reclaims_segments_whose_chunks_are_all_deleted() {

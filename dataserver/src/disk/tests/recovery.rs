@@ -277,7 +277,7 @@ async fn recovery_takes_the_longest_flush_that_verifies() {
     drop(writer);
 }
 
-/// It must stay listed until repair replaces it or garbage collection finds it unreferenced.
+/// The bad copy must stay listed until repair replaces it or garbage collection finds it unreferenced.
 #[tokio::test]
 async fn a_chunk_whose_only_flush_record_is_damaged_is_a_bad_copy_until_it_is_deleted() {
     let dir = formatted();

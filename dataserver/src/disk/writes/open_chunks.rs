@@ -245,7 +245,7 @@ mod tests {
         assert!(again(name(1)).is_none() && again(name(2)).is_some());
     }
 
-    /// Otherwise the lookup could return an entry that another task has just replaced.
+    /// Without the claim, the lookup could return an entry that another task has just replaced.
     #[test]
     fn claim_again_runs_its_lookup_under_the_claim() {
         let open_chunks = Arc::new(OpenChunks::default());

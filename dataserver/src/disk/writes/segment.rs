@@ -44,9 +44,9 @@ const RECENT_MAX: usize = 8;
 pub struct SmallWrite {
     /// The right to write it.
     pub claim: ChunkGuard,
-    /// Its bytes.
+    /// The chunk's bytes.
     pub data: Bytes,
-    /// Their CRC.
+    /// The CRC of `data`.
     pub crc: Crc,
     /// Whether it may replace an existing replica.
     pub replaces: bool,

@@ -14,11 +14,11 @@ use tokio::sync::{SemaphorePermit, mpsc, oneshot};
 
 /// A new small chunk.
 pub struct SmallChunk {
-    /// Its pool and id.
+    /// The chunk's pool and id.
     pub name: ChunkName,
-    /// Its bytes.
+    /// The chunk's bytes.
     pub data: Bytes,
-    /// Their CRC, which the caller has checked.
+    /// The CRC of `data`, which the caller has checked.
     pub crc: Crc,
 }
 

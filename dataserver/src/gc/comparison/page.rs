@@ -13,7 +13,7 @@ use std::ops::{Range, RangeInclusive};
 /// The origin of a listing.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Source {
-    /// It lists each shard's chunks in turn.
+    /// The leader, which lists each shard's chunks in turn.
     Leader,
     /// Another member, which lists the chunks of all shards together.
     Peer,
@@ -105,7 +105,7 @@ impl Page {
         }
     }
 
-    /// The same page in another member's listing.
+    /// This page in another member's listing.
     pub(super) fn of_peer(self) -> Page {
         let source = Source::Peer;
         Page { source, ..self }

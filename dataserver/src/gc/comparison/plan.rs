@@ -22,16 +22,16 @@ const MAP_WAIT: Duration = Duration::from_secs(3);
 /// Whether a disk can have missed deletions in a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// It has been a member since before its last comparison, so it has missed none.
+    /// The disk has been a member since before its last comparison, so it has missed no deletions.
     Current,
-    /// It has returned to a replicated group, and can compare with this member, which joined earlier. If both have the
+    /// The disk has returned to a replicated group, and can compare with this member, which joined earlier. If both have the
     /// same garbage, the other's report has it deleted from all members.
     Rejoined(DiskId),
-    /// It is a complete member that needs the leader's listing, as after an upgrade, a restore or the loss of its index.
+    /// The disk is a complete member that needs the leader's listing, as after an upgrade, a restore or a lost index.
     Outdated,
-    /// It is a holder, or a backfilling member that needs the leader's listing.
+    /// The disk is a holder, or a backfilling member that needs the leader's listing.
     Moving,
-    /// It has no role, or the pool is gone.
+    /// The disk has no role in the group, or the pool is gone.
     Outside,
 }
 

@@ -60,7 +60,7 @@ struct Round {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Fetching,
-    /// It waits for this invalidation of the last page, which a reader or a pipe may be using.
+    /// The round waits for this invalidation of the last page, which a reader or a pipe may be using.
     Dropping(Serial),
     LookingUp,
     /// The lookup got the size at this time. It may have applied it, and be waiting for the page of a held read.

@@ -44,10 +44,10 @@ pub struct Waiter {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// It needs the next refresh.
+    /// The revalidation needs the next refresh.
     Queued,
     Refreshing,
-    /// It needs a round of a probe that begins after this serial and time.
+    /// The revalidation needs a round of a probe that begins after this serial and time.
     Probing(Serial, Instant),
     Done,
 }

@@ -27,12 +27,12 @@ pub struct Write {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// It waits for a probe's lookup, or for another write. `may_be_zeroed` refers to its data.
+    /// The write waits for a probe's lookup, or for another write. `may_be_zeroed` refers to its data.
     Arrived {
         may_be_zeroed: bool,
     },
     Storing,
-    /// It waits for this invalidation.
+    /// The write waits for this invalidation.
     Invalidating(Serial),
     Answered,
     Refused,

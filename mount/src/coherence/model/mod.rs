@@ -12,7 +12,7 @@ mod schedule;
 enum Linux {
     /// Debian 12.
     V6_1,
-    /// It can expire a dentry.
+    /// The kernel can expire a dentry.
     V6_2,
     /// A direct write first writes its pages back and drops them.
     #[default]

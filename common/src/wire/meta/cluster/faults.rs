@@ -21,7 +21,7 @@ pub enum FaultsOp {
     Follower(FollowerReport),
     /// Open to all users. → `Status`
     Status,
-    /// Whether the metadata stays available without the machines of these dataservers and racks. → `QuorumLoss`
+    /// Whether the metadata stays available without the computers of these dataservers and racks. → `QuorumLoss`
     QuorumLoss(Vec<ServerId>, Vec<String>),
 }
 
@@ -53,7 +53,7 @@ pub enum Trouble {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct FollowerReport {
     pub machine: ComputerId,
-    /// Its wall clock.
+    /// The follower's wall clock.
     pub clock: crate::time::Nanos,
     /// The voters that do not answer it.
     #[serde(deserialize_with = "bounds::at_most::<_, _, REPORTED_MAX>")]
@@ -125,12 +125,12 @@ pub enum FaultKind {
     Evicted,
     BrokenLink,
     SlowLink,
-    /// The clients of a single machine cannot reach a dataserver.
+    /// The clients of a single computer cannot reach a dataserver.
     ClientLink,
-    /// Dataservers on one machine count as different hosts.
+    /// Dataservers on one computer count as different hosts.
     SharedMachine,
-    /// The loss of one machine would end a quorum, although there are enough machines to avoid that.
+    /// The loss of one computer would end a quorum, although there are enough computers to avoid that.
     FragileMetadata,
-    /// The same in a cluster of two machines.
+    /// The loss of one computer would end a quorum, in a cluster of only two computers.
     TooFewMachines,
 }

@@ -31,7 +31,7 @@ pub struct Protection {
     pub now: Nanos,
     /// Whether checkpoints are encrypted.
     pub is_encrypted: bool,
-    /// Their key. Only admins get it, because it allows guessing the password offline.
+    /// The public key of the checkpoints. Only admins get it, because it allows guessing the password offline.
     pub key: Option<PublicKey>,
     /// The old copies of chunks that were rewritten from this time on are retained.
     pub retained_from: Option<Nanos>,

@@ -24,7 +24,7 @@ pub enum RecoveryOp {
     SetSchedule(Option<CheckpointSchedule>),
     /// An admin ends the hold on deletion. → `Done`
     Confirm {
-        /// Also if some disks have not been searched.
+        /// Whether to end the hold even if some disks have not been searched.
         force: bool,
     },
     /// A dataserver names the latest incarnation that it has followed. A restored cluster refuses its other requests with
@@ -66,7 +66,7 @@ pub enum RecoveryReply {
     Status(Box<RecoveryStatus>),
     /// A frame of a checkpoint file.
     Frame {
-        /// Its payload.
+        /// The frame's payload.
         payload: Bytes,
         /// Where the next frame begins, unless this is the last.
         next: Option<ExportCursor>,
@@ -146,7 +146,7 @@ pub struct Checkpoint {
     pub server: Option<ServerId>,
     /// The file.
     pub path: String,
-    /// Its size.
+    /// The file's size.
     pub bytes: u64,
 }
 
@@ -157,7 +157,7 @@ pub struct ScheduleStatus {
     pub schedule: CheckpointSchedule,
     /// When it was set.
     pub set_at: Nanos,
-    /// Its last checkpoint since then.
+    /// The schedule's last checkpoint since `set_at`.
     pub last: Option<Checkpoint>,
     /// When and why its last run failed, if it did.
     pub failure: Option<(Nanos, String)>,

@@ -38,11 +38,11 @@ impl fmt::Display for ServerRole {
 /// One server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerInfo {
-    /// Its role.
+    /// The server's role.
     pub role: ServerRole,
-    /// Its number among the servers of that role.
+    /// The server's number among the servers of its role.
     pub id: ServerId,
-    /// Its `host:port`.
+    /// The server's `host:port`.
     pub address: String,
     /// The last successful handshake. `None` if this leader has never reached the server.
     pub seen: Option<Handshake>,
@@ -53,7 +53,7 @@ pub struct ServerInfo {
 /// The information from a server's handshake.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handshake {
-    /// Its version.
+    /// The server's version.
     pub build: Build,
     /// When its certificate expires.
     pub expires_at: Nanos,

@@ -6,16 +6,16 @@ use crate::wire::bounds;
 use crate::wire::meta::balance::MovePace;
 use serde::{Deserialize, Serialize};
 
-/// A device for each disk, and the machine.
+/// A device for each disk, and the computer.
 const USAGES_MAX: usize = DISKS_MAX + 1;
 
 /// An error whose age is within this of the expected one is the same error.
 const AGE_TOLERANCE_MS: u64 = 100;
 
-/// The client load on a device or a machine, which disks of several dataservers may share.
+/// The client load on a device or a computer, which disks of several dataservers may share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedUsage {
-    /// Identifies the device or the machine within the cluster.
+    /// Identifies the device or the computer within the cluster.
     pub key: u64,
     /// The sum of the disks' loads, in thousandths.
     pub load: u32,
@@ -23,7 +23,7 @@ pub struct SharedUsage {
 }
 
 impl SharedUsage {
-    /// Adds other disks on the same device or machine.
+    /// Adds other disks on the same device or computer.
     pub fn include(&mut self, other: SharedUsage) {
         self.load = self.load.saturating_add(other.load);
         self.disks = self.disks.saturating_add(other.disks);

@@ -180,7 +180,7 @@ pub struct SyncTime {
     pub disk: DiskId,
     /// The fastest one, or 0 if the disk has shown its speed by completing much other IO.
     pub best_ms: u64,
-    /// Their median.
+    /// The median time of the syncs.
     pub median_ms: u64,
 }
 
@@ -190,7 +190,7 @@ pub struct SyncTime {
 pub struct SlowDisk {
     /// The disk.
     pub disk: DiskId,
-    /// Its median sync time.
+    /// The disk's median sync time.
     pub sync_ms: u64,
     /// The median over all disks.
     pub peers_ms: u64,
@@ -212,7 +212,7 @@ pub struct ClusterActivity {
 /// The activity of one server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerReport {
-    /// Its workers.
+    /// A report on each of the server's workers.
     #[serde(deserialize_with = "bounds::at_most::<_, _, WORKERS_MAX>")]
     pub workers: Vec<WorkerReport>,
     /// Whether clients are reading or writing chunks on it.
@@ -242,7 +242,7 @@ pub struct Traffic {
 /// The requests that a server has refused as overloaded since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefusalCount {
-    /// Their number.
+    /// The number of refused requests.
     pub count: u64,
     /// The age of the latest one.
     pub last_ms_ago: Option<u64>,
@@ -253,7 +253,7 @@ pub struct RefusalCount {
 pub struct ServerWorkers {
     /// The server's role.
     pub role: ServerRole,
-    /// Its number among the servers of that role.
+    /// The server's number among the servers of its role.
     pub id: ServerId,
     /// The age of the report.
     pub reported_ms_ago: u64,
@@ -264,7 +264,7 @@ pub struct ServerWorkers {
 /// The state of one worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerReport {
-    /// Its name, such as `backfill`.
+    /// The worker's name, such as `backfill`.
     pub name: String,
     /// The disk that it works on, if each disk has such a worker.
     pub disk: Option<DiskId>,
@@ -278,7 +278,7 @@ pub struct WorkerReport {
     pub progress: Option<Progress>,
     /// How long every round has failed. `None` if the latest round succeeded.
     pub failing_ms: Option<u64>,
-    /// Its latest error, which stays after later rounds have succeeded.
+    /// The worker's latest error, which stays after later rounds have succeeded.
     pub last_error: Option<WorkerError>,
 }
 
@@ -287,20 +287,20 @@ pub struct WorkerReport {
 pub struct WorkerError {
     /// The message.
     pub text: String,
-    /// Its age.
+    /// The age of the error.
     pub ms_ago: u64,
 }
 
 /// How fast a worker works.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Pace {
-    /// It pauses for this long between rounds.
+    /// The worker pauses for this long between rounds.
     Every(Duration),
-    /// It works whenever there is something to do.
+    /// The worker runs whenever there is something to do.
     OnDemand,
-    /// It is limited to this rate.
+    /// The worker is limited to this rate.
     BytesPerSecond(u64),
-    /// It works for this percentage of the time.
+    /// The worker runs for this percentage of the time.
     PercentOfTime(u8),
 }
 

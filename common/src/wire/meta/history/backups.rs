@@ -110,7 +110,7 @@ pub enum Cause {
     Late,
     /// The schedule is paused.
     Paused,
-    /// Another directory has taken the path. That of the schedule has moved to this path, or was removed.
+    /// Another directory has taken the schedule's path. The schedule's directory has moved to this path, or was removed.
     Replaced(Option<Vec<u8>>),
 }
 
@@ -119,7 +119,7 @@ pub enum Cause {
 pub struct Origin {
     /// The schedule's number.
     pub number: Version,
-    /// Its retention rule for backups. `None` keeps all.
+    /// The schedule's retention rule for backups. `None` keeps all.
     pub keep: Option<String>,
     /// Whether a user who is not an admin asked for this run. Such a backup displaces no regular one.
     pub is_extra: bool,

@@ -118,7 +118,7 @@ pub struct Schedule {
     pub dir: InodeId,
     /// The schedule's id: the version at which it was created.
     pub number: Version,
-    /// Its timing, retention and backup settings.
+    /// The schedule's timing, retention and backup settings.
     pub plan: Plan,
     /// Whether the schedule is paused.
     pub paused: bool,

@@ -11,7 +11,7 @@ pub struct Snapshot {
     pub dir: InodeId,
     /// The version at which it was taken, which is also its id: microseconds since 1970, or slightly more.
     pub at: Version,
-    /// Its name, under `.snapshot` of the directory.
+    /// The snapshot's name, under `.snapshot` of the directory.
     pub name: Vec<u8>,
     /// Total size of the files in the snapshot.
     pub bytes: u64,

@@ -36,13 +36,13 @@ pub enum Event {
 /// The effect of an [`Event`] on an [`Attachment`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It applies to the same directory, wherever that is. Another directory at the old path does not get it.
+    /// The attachment follows its directory. Another directory at the old path does not get it.
     Stays,
-    /// It has no effect while its directory is deleted.
+    /// The attachment has no effect while its directory is deleted.
     Rests,
-    /// Its users get an error until they start again.
+    /// The attachment's users get an error until they start again.
     Fails,
-    /// It prevents the event.
+    /// The attachment prevents the event.
     Refuses,
 }
 

@@ -75,7 +75,7 @@ impl QuotaChange {
 pub struct QuotaStatus {
     /// The directory.
     pub dir: InodeId,
-    /// Its absolute path. Of a path longer than 4,096 bytes only the end is given, after `...`.
+    /// The directory's absolute path. Of a path longer than 4,096 bytes only the end is given, after `...`.
     pub path: Vec<u8>,
     /// The limits.
     pub quota: Quota,

@@ -29,11 +29,11 @@ pub struct DirectorySettings {
 /// Why a directory is created from another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// It is a copy that preserves attributes.
+    /// The new directory is a copy that preserves attributes.
     Copy,
-    /// It takes the place of the original.
+    /// The new directory takes the place of the original.
     RestoreInPlace,
-    /// It is restored where the original may still exist beside it.
+    /// The directory is restored where the original may still exist beside it.
     RestoreElsewhere,
 }
 

@@ -45,9 +45,9 @@ pub enum Expected {
     Absent,
     /// Anything, also a dangling symbolic link.
     Exists,
-    /// This version: of the entry itself or, if that is a symbolic link, of its target.
+    /// The entry has this version or, if it is a symbolic link, its target has.
     Unchanged(FileVersion),
-    /// This inode, after following symbolic links.
+    /// The path leads to this inode, after following symbolic links.
     Inode(InodeId),
 }
 

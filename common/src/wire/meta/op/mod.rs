@@ -312,7 +312,7 @@ pub struct Publish {
 /// The contents of a published file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Contents {
-    /// These extents.
+    /// A list of extents, with the receipts of their chunks.
     Extents {
         size: u64,
         #[serde(deserialize_with = "bounds::at_most::<_, _, EXTENTS_PER_COMMAND_MAX>")]

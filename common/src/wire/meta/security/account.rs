@@ -162,7 +162,7 @@ pub enum AccountChange {
     RemoveAccessKey {
         /// The user who has it.
         user: String,
-        /// Its id.
+        /// The access key's id.
         id: String,
     },
     /// Replaces the directories in which a user is a superuser.
@@ -307,9 +307,9 @@ pub struct Keyring {
 /// The name of a gid. Its members are the users that have the gid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
-    /// Its name.
+    /// The group's name.
     pub name: String,
-    /// Its gid.
+    /// The group's gid.
     pub gid: Gid,
 }
 

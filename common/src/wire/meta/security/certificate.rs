@@ -47,13 +47,13 @@ pub struct Certificates {
 /// The certificate of a server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerCertificate {
-    /// Its role.
+    /// The server's role.
     pub role: ServerRole,
-    /// Its number among the servers of that role.
+    /// The server's number among the servers of its role.
     pub id: ServerId,
     /// Whether it responded just now. Otherwise its certificate is the last one that is known.
     pub responds: bool,
-    /// Its certificate.
+    /// The cluster's knowledge of the server's certificate.
     pub certificate: Known,
 }
 
@@ -73,6 +73,6 @@ pub enum Known {
     Nothing,
     /// All that the cluster has seen are revoked.
     Revoked,
-    /// Its dates.
+    /// The certificate's validity period.
     Dates(Validity),
 }

@@ -82,12 +82,12 @@ impl Squashed {
 /// The directories and rights of a machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
-    /// It may act for any ordinary user in and below these directories.
+    /// The directories in and below which the machine may act for any ordinary user.
     pub dirs: Vec<InodeId>,
-    /// Their ancestors, through which it may resolve paths. No single shard could find them.
+    /// The ancestors of `dirs`, through which the machine may resolve paths. No single shard could find them.
     pub above: Vec<InodeId>,
     pub read_only: bool,
-    /// Its root is a superuser of `dirs`, instead of being squashed.
+    /// Whether the machine's root is a superuser of `dirs`, instead of being squashed.
     pub root: bool,
 }
 

@@ -17,11 +17,11 @@ pub const SUBTREES_MAX: usize = 16;
 pub struct ProxyRule {
     /// Every ordinary user.
     pub everyone: bool,
-    /// These users. A subtree superuser can be impersonated only if it is listed here.
+    /// The users that the service may impersonate. A subtree superuser can be impersonated only if it is listed here.
     pub users: Vec<Uid>,
     /// The ordinary members of these groups.
     pub groups: Vec<Gid>,
-    /// Such as `10.0.0.0/8`. An empty list allows every address.
+    /// The networks from which the service may impersonate, such as `10.0.0.0/8`. An empty list allows every address.
     pub networks: Vec<String>,
 }
 

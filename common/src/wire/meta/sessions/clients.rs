@@ -84,9 +84,9 @@ pub enum ClientsReply {
 pub struct Remote {
     /// The user in its certificate.
     pub user: String,
-    /// Its IP address and port, as the leader sees them.
+    /// The client's IP address and port, as the leader sees them.
     pub address: String,
-    /// Its release.
+    /// The client's release.
     pub version: String,
     /// `None` before release 0.4.0.
     pub origin: Option<Origin>,
@@ -115,7 +115,7 @@ impl Remote {
 /// An open session.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SessionInfo {
-    /// Its id.
+    /// The session's id.
     pub session: SessionId,
     /// The user who opened it.
     pub user: String,
@@ -127,7 +127,7 @@ pub struct SessionInfo {
     pub silent_ms: u64,
     /// The open files at the last renewal. `None` until this leader has had one.
     pub open: Option<Vec<InodeId>>,
-    /// Its locks.
+    /// The session's locks.
     pub locks: Vec<(InodeId, Lock)>,
 }
 

@@ -181,7 +181,7 @@ pub struct Adoption {
     pub start: Option<(InodeRange, Allowance)>,
     /// The directory's attributes.
     pub attr: Attr,
-    /// Its extended attributes, including ACLs.
+    /// The directory's extended attributes, including ACLs.
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
     /// The metaserver's time.
     pub time: Nanos,
@@ -192,7 +192,7 @@ pub struct Adoption {
 pub enum DelegationReply {
     /// The directory was created.
     Made {
-        /// Its attributes.
+        /// The new directory's attributes.
         attr: Attr,
         /// `None` if it is not delegated.
         grant: Option<Box<Grant>>,

@@ -210,7 +210,7 @@ pub enum Detail {
     Entry,
     /// The target of any symbolic link.
     Target,
-    /// The same, with its blocks.
+    /// Like `Target`, with the file's blocks.
     Blocks,
 }
 
@@ -245,11 +245,11 @@ pub enum GatewayAnswer {
 /// A running gateway.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct GatewayInfo {
-    /// Such as `hdfs`.
+    /// The protocol that the gateway serves, such as `hdfs`.
     pub protocol: String,
     /// The `HOST:PORT` at which its clients reach it.
     pub address: String,
-    /// The failure domain of its machine, as dataservers there name it.
+    /// The failure domain of the gateway's computer, as dataservers there name it.
     pub host: String,
 }
 
@@ -290,7 +290,9 @@ pub enum GatewayOp {
     Turn(Turn),
 }
 
-/// A request for a turn. Turns only save work: a new leader forgets them.
+/// A request for a turn: a lease from the leader on work that only one gateway should do at a time.
+///
+/// Turns only avoid duplicate work: a new leader forgets them.
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Turn {
@@ -298,9 +300,9 @@ pub struct Turn {
     pub work: Vec<u8>,
     /// A random number for this turn.
     pub holder: u64,
-    /// It is refused if another turn has begun within this time.
+    /// The leader refuses a new turn if the previous one began less than this long ago.
     pub spacing_ms: u32,
-    /// How long it lasts from now on. 0 ends it.
+    /// How long the turn lasts from now on. 0 ends it.
     pub lease_ms: u32,
 }
 

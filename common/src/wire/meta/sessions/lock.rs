@@ -12,7 +12,7 @@ pub struct Lock {
     pub kind: LockKind,
     /// The owner within the session.
     pub owner: LockOwner,
-    /// Its first byte; 0 for [`LockKind::Whole`].
+    /// The offset of the first locked byte; 0 for [`LockKind::Whole`].
     pub start: u64,
     /// The byte after its last one; 2^63 is beyond every file.
     pub end: u64,
@@ -73,7 +73,7 @@ pub const CONTENTIONS_MAX: usize = 1_024;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContentionPoll {
     pub session: SessionId,
-    /// Those of the last reply, which the holder has handled.
+    /// The contentions of the last reply, which the holder has handled.
     #[serde(deserialize_with = "bounds::at_most::<_, _, CONTENTIONS_MAX>")]
     pub handled: Vec<Contention>,
     /// Whether to wait for one, as long as for a recall.

@@ -92,7 +92,7 @@ pub enum Goal {
     File,
     /// [`FileRead::Object`](crate::wire::meta::files::FileRead::Object). The key starts where the path ends.
     Object(Box<ObjectPath>),
-    /// The same read has reached the entry at which its key ends. `kind` is the type that makes the entry an object,
+    /// An `Object` read that has reached the entry at which its key ends. `kind` is the type that makes the entry an object,
     /// and `None` if components of the key remain.
     ObjectEntry {
         may_add: bool,

@@ -18,7 +18,7 @@ pub enum ShardsOp {
     Add {
         /// The number of the new shard, which must be the next one.
         shard: ShardId,
-        /// Its members. If there are none, the leader chooses up to three.
+        /// The new shard's members. If there are none, the leader chooses up to three.
         #[serde(deserialize_with = "bounds::at_most::<_, _, SHARD_MEMBERS_MAX>")]
         on: Vec<ServerId>,
     },
@@ -26,7 +26,7 @@ pub enum ShardsOp {
     Move {
         /// The shard.
         shard: ShardId,
-        /// Its members from now on.
+        /// The shard's members after the move.
         #[serde(deserialize_with = "bounds::at_most::<_, _, SHARD_MEMBERS_MAX>")]
         on: Vec<ServerId>,
     },
@@ -94,7 +94,7 @@ impl ShardInfo {
 pub struct ShardStatus {
     /// The shard.
     pub shard: ShardId,
-    /// Its metaservers.
+    /// The shard's metaservers.
     pub info: ShardInfo,
     /// The report of its leader, or why there is none.
     pub report: Result<ShardReport>,
@@ -118,11 +118,11 @@ pub struct ShardReport {
 pub struct ShardTotals {
     /// The bytes of its files.
     pub bytes: u64,
-    /// Its inodes other than directories.
+    /// The number of the shard's inodes other than directories.
     pub files: u64,
-    /// Its directories.
+    /// The number of the shard's directories.
     pub directories: u64,
-    /// Its open sessions.
+    /// The number of the shard's open sessions.
     pub sessions: u64,
     /// Files without a name that wait to be purged.
     pub orphans: u64,

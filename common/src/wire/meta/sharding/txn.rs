@@ -36,7 +36,7 @@ impl Phase {
 pub struct InDoubt {
     /// The shard that started it.
     pub coordinator: ShardId,
-    /// Its number, which is unique for the coordinator.
+    /// The transaction's number, which is unique for the coordinator.
     pub number: u64,
     /// All participants in ascending order, including the coordinator.
     pub participants: Vec<ShardId>,

@@ -90,9 +90,9 @@ pub enum Delay {
 pub struct PoolBalance {
     /// The pool.
     pub pool: PoolId,
-    /// Its name.
+    /// The pool's name.
     pub name: String,
-    /// Its placement groups.
+    /// The number of the pool's placement groups.
     pub pg_count: u32,
     /// Groups with a target disk that is backfilling.
     pub moving: u32,
@@ -124,19 +124,19 @@ pub enum BalanceLimit {
 pub struct DiskBalance {
     /// The disk.
     pub disk: DiskId,
-    /// Its host.
+    /// The disk's host.
     pub host: String,
     /// Whether it is in or draining.
     pub state: DiskState,
-    /// Its capacity in MiB.
+    /// The disk's capacity in MiB.
     pub weight: u32,
     /// The groups whose data it stores.
     pub groups: u32,
     /// The groups that it will store when all moves have finished.
     pub target: u32,
-    /// Its groups per capacity, in thousandths of the mean.
+    /// The disk's groups per capacity, in thousandths of the mean.
     pub fill: u32,
-    /// The same for its target.
+    /// The disk's `fill` when all moves have finished.
     pub target_fill: u32,
 }
 

@@ -26,7 +26,7 @@ pub enum RedundancyPolicy {
 pub struct DirectoryPolicy {
     /// The directory.
     pub dir: InodeId,
-    /// Its policy.
+    /// The directory's redundancy policy.
     pub policy: RedundancyPolicy,
 }
 
@@ -90,7 +90,7 @@ pub struct ConvertStatus {
     pub pace_percent: u8,
     /// The chunks that are stored as fragments.
     pub converted_chunks: u64,
-    /// Their original bytes.
+    /// The original bytes of the converted chunks.
     pub converted_bytes: u64,
     /// The bytes of all their fragments.
     pub fragment_bytes: u64,

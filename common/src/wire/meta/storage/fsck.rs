@@ -30,7 +30,7 @@ pub enum FsckOp {
         /// The `next` of the previous page.
         from: Option<ChunkId>,
     },
-    /// Those of the given chunks that are referenced. → `Chunks`
+    /// Asks which of the given chunks are referenced. → `Chunks`
     Lookup {
         /// The pool.
         pool: PoolId,
@@ -174,7 +174,7 @@ pub enum Selection {
 pub struct FileUse {
     /// The file.
     pub inode: InodeId,
-    /// Its primary path, the path that it was removed from, or a path through `.snapshot`. Empty if it has no name.
+    /// The file's primary path, the path that it was removed from, or a path through `.snapshot`. Empty if it has no name.
     pub path: Vec<u8>,
     /// Why the file exists.
     pub kept: Kept,
@@ -203,13 +203,13 @@ impl FileUse {
 /// Why a file exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Kept {
-    /// It has a path.
+    /// The file has a path.
     Live,
-    /// It was removed, and undelete can restore it.
+    /// The file was removed, and undelete can restore it.
     Removed,
     /// Only snapshots show these contents.
     Snapshot,
-    /// It has no name: it is open, being uploaded or waiting to be purged.
+    /// The file has no name: it is open, being uploaded or waiting to be purged.
     Unnamed,
 }
 

@@ -18,6 +18,6 @@ pub struct Notices {
     pub scrub: Option<ScrubOrders>,
     /// The dataserver's disks that should ask for their due chunks.
     pub due: Vec<DiskId>,
-    /// Those that should ask several times a second, because writers may be waiting for their deletions.
+    /// The disks that should ask for due chunks several times a second, because writers may be waiting for the deletions.
     pub urgent: Vec<DiskId>,
 }

@@ -19,9 +19,9 @@ pub const POOL_NAME_LEN_MAX: usize = 32;
 /// An erasure pool to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewPool {
-    /// Its name; see [`check_pool_name`].
+    /// The pool's name; see [`check_pool_name`].
     pub name: String,
-    /// Its code.
+    /// The pool's erasure code.
     pub scheme: Scheme,
 }
 

@@ -106,7 +106,7 @@ impl Retirements {
 pub struct DrainStatus {
     /// The disk.
     pub disk: DiskId,
-    /// Its dataserver.
+    /// The disk's dataserver.
     pub server: ServerId,
     /// When the drain began.
     pub since: Nanos,
@@ -131,7 +131,7 @@ pub enum DrainPhase {
     Moving,
     /// No group needs it. It is deleting its replicas, or the leader is checking that none is missing elsewhere.
     Finishing,
-    /// It can be removed.
+    /// The disk can be removed.
     Drained,
 }
 

@@ -145,7 +145,7 @@ pub struct ScrubReport {
     pub found: u64,
     /// Replicas that are known to be bad or missing now, however they were found.
     pub bad: u64,
-    /// Those of `bad` for which no disk has a good replica.
+    /// The number of `bad` replicas for which no disk has a good one.
     pub lost: u64,
     /// Why the latest step failed. It is retried.
     pub error: Option<String>,
@@ -188,13 +188,13 @@ pub struct ScrubStatus {
 pub struct DiskScrub {
     /// The disk.
     pub disk: DiskId,
-    /// Its dataserver.
+    /// The disk's dataserver.
     pub server: ServerId,
     /// Whether it is up.
     pub serves: Liveness,
     /// The latest request for it, unless that was withdrawn.
     pub request: Option<Version>,
-    /// Its latest report. `None` if this leader has never had one.
+    /// The disk's latest report. `None` if this leader has never had one.
     pub report: Option<ScrubReport>,
     /// Whether that report is at most a few seconds old.
     pub is_reporting: bool,

@@ -85,7 +85,7 @@ pub struct Window<'a> {
     read_ahead_until: u64,
     /// The offset of the buffered bytes in the file.
     at: u64,
-    /// Their offset in the buffer, which is aligned for direct IO.
+    /// The offset of the buffered bytes in the buffer, which is aligned for direct IO.
     start: usize,
     filled: usize,
 }

@@ -129,7 +129,7 @@ async fn only_a_newer_copy_clears_a_quarantine_marker() {
     assert_eq!(again.bad_copies(), []);
 }
 
-/// This happens when a disk leaves a placement group and later rejoins it.
+/// A disk gets a new copy of a deleted chunk when it leaves a placement group and later rejoins it.
 #[tokio::test]
 async fn a_new_copy_of_a_deleted_chunk_survives_crashes() {
     let dir = formatted();
