@@ -1,6 +1,6 @@
 //! Assembles the contents of a file: splits writes into ranges at multiples of 64 MiB or into
-//! [spread chunks](super::spreading), keeps several ranges in flight, and collects their extents in order. It can also coalesce
-//! short, scattered writes into shared chunks.
+//! [spread chunks](super::spreading), keeps several ranges in flight, and collects their extents in order. It can also
+//! coalesce short, scattered writes into shared chunks.
 
 use super::spreading::{Candidate, SPREAD_LEN_MIN, SpreadChunks};
 use super::writer::{Flush, RangeWriter, WrittenPart};
@@ -69,7 +69,7 @@ struct Current {
 
 /// Bytes of a [`RangeWriter`] that are becoming durable.
 struct Ended {
-    /// Their offsets in the writer.
+    /// The offsets of these bytes in the writer.
     written: Range<u64>,
     /// The ranges of the file that all the writer's bytes belong to, one after the other.
     places: Vec<Range<u64>>,
@@ -179,7 +179,7 @@ pub fn any_lost(written: &[Written]) -> bool {
 pub struct Batch {
     /// The extents.
     pub extents: Vec<NewExtent>,
-    /// Their receipts.
+    /// The receipts of the chunks in `extents`.
     pub receipts: Vec<Receipt>,
 }
 

@@ -27,7 +27,7 @@ const IN_FLIGHT_SECONDS: f64 = 5.0;
 /// A pipeline waits for its busiest member, so a disk needs several spread chunks to be busy all the time.
 const CHUNKS_PER_DISK: u64 = 6;
 
-/// The limit on a file's spread chunks in flight before any rate is known, and the rate that a pipeline is then taken to have.
+/// The limit on a file's spread chunks in flight before any rate is known, and the assumed rate of a pipeline then.
 const FIRST_WIDTH_MAX: u64 = 12;
 const FIRST_RATE: f64 = 40e6;
 
@@ -43,7 +43,7 @@ pub(super) fn memory() -> Arc<Semaphore> {
 
 /// A range that has reached a multiple of [`SPREAD_LEN_MIN`], with more data to come.
 pub(super) struct Candidate {
-    /// Its end in the file.
+    /// The end of the range in the file.
     pub end: u64,
     /// The bytes that no commit has taken, those that are not acknowledged, and those that are not sent.
     pub len: u64,

@@ -43,7 +43,7 @@ struct Disk {
     lead: f64,
     /// The spread chunks that it would have finished since its last one, at the pace of the other disks.
     missed: f64,
-    /// Those that it sends on to another member.
+    /// The chunks in flight that the disk sends on to another member.
     forwarded: u32,
     finished_at: Option<Instant>,
     slow_until: Option<Instant>,

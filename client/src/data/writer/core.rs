@@ -91,7 +91,7 @@ struct Attempt {
 pub struct Durable {
     /// Bytes from the start of the chunk.
     pub len: u32,
-    /// Their CRC.
+    /// The CRC of the first `len` bytes.
     pub crc: Crc,
     /// The members' MACs, which form the receipt.
     pub macs: Vec<MemberMac>,

@@ -35,10 +35,12 @@ use tokio::task::JoinHandle;
 /// [`with_stall_timeout`]). It exceeds the time a dataserver needs to flush everything in flight to a slow disk.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same for the acknowledgement of a spread chunk. The buffers of a pipeline can hold all of it, so its progress is invisible.
+/// Stall timeout of the acknowledgement of a spread chunk. The buffers of a pipeline can hold all of it, so its progress
+/// is invisible.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The limit on that wait while the link makes progress. The spread chunks in flight take this long if it narrows to 2 Mbit/s.
+/// The longest wait for that acknowledgement while the link makes progress. The spread chunks in flight take this long at
+/// 2 Mbit/s.
 const SPREAD_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// How often an idle stream checks whether an acknowledgement has become due. A chunk whose data is all
