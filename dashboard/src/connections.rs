@@ -22,7 +22,8 @@ const AGE_MAX: Duration = Duration::from_secs(12 * 3600);
 /// A connection that was not used for this long is closed.
 const IDLE_MAX: Duration = Duration::from_secs(300);
 
-/// Each connection has a socket and a copy of the cluster map. A further one replaces the least recently used.
+/// The limit on connections, each of which has a socket and a copy of the cluster map. A further one evicts the least
+/// recently used.
 const CONNECTIONS_MAX: usize = 16;
 
 /// The user for whom the dashboard acts.

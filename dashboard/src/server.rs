@@ -40,7 +40,7 @@ pub struct Config {
     pub metaservers: Vec<(ServerId, String)>,
     /// Fetches the status.
     pub reporter: Reporter,
-    /// Its access control.
+    /// The dashboard's access control.
     pub access: Access,
 }
 
@@ -54,7 +54,7 @@ pub enum Access {
         server: ServerId,
         /// Where browsers reach it, with a trailing slash.
         url: String,
-        /// Its TLS certificate.
+        /// The dashboard's TLS certificate.
         certificate: CertificateSource,
     },
 }

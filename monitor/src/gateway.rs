@@ -48,7 +48,7 @@ impl Metrics {
         self.publish_with(move || metrics.reached_at().elapsed())
     }
 
-    /// The same for a gateway that measures the time since the cluster's last answer itself.
+    /// Like [`Metrics::publish`], for a gateway that measures the time since the cluster's last answer itself.
     pub fn publish_with(
         self: &Arc<Self>,
         silence: impl Fn() -> Duration + Send + Sync + 'static,

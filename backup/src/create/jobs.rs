@@ -70,9 +70,9 @@ impl Found {
 /// The listing of a directory.
 #[derive(Default)]
 pub struct Listed {
-    /// Its own extended attributes.
+    /// The directory's own extended attributes.
     pub xattrs: Xattrs,
-    /// Its entries.
+    /// The directory's entries.
     pub entries: Vec<Found>,
 }
 

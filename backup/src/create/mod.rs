@@ -82,9 +82,9 @@ pub struct Request<'a> {
 /// A new backup.
 #[doc(hidden)]
 pub struct Created {
-    /// Its id.
+    /// The backup's id.
     pub id: BackupId,
-    /// Its manifest.
+    /// The backup's manifest.
     pub manifest: Manifest,
     /// The manifest's warnings, and those from after it was written.
     pub warnings: Vec<String>,

@@ -20,7 +20,7 @@ pub enum Span {
     Blob {
         /// The blob's id.
         id: BlobId,
-        /// Its length.
+        /// The blob's length.
         len: u32,
     },
     /// A hole of this many bytes.
@@ -48,7 +48,7 @@ impl Span {
 /// The stored form of a byte stream.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Contents {
-    /// These bytes.
+    /// The stream's bytes, stored inline.
     Inline(Vec<u8>),
     /// If `depth` is 0, the data. Otherwise these spans hold a list of spans (each a version byte and a [`Span`]) of
     /// depth `depth - 1`.

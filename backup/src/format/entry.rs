@@ -42,16 +42,16 @@ pub struct Entry {
 pub enum Node {
     /// A regular file.
     File {
-        /// Its length.
+        /// The file's length.
         len: u64,
         /// The version of its contents in the cluster.
         data_version: Version,
-        /// Its data.
+        /// The file's data.
         contents: Contents,
     },
     /// A directory.
     Directory {
-        /// Its entries.
+        /// The directory's entries.
         contents: Contents,
         /// Totals for its descendants.
         below: Below,

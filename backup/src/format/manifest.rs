@@ -45,16 +45,16 @@ pub struct Manifest {
 /// A snapshot of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// Its version, unique among the directory's snapshots.
+    /// The snapshot's version, unique among the directory's snapshots.
     pub at: Version,
-    /// Its name.
+    /// The snapshot's name.
     pub name: Vec<u8>,
 }
 
 /// An entry that could not be read. The backup has its version from the previous backup, if any.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unread {
-    /// Its path in the cluster.
+    /// The entry's path in the cluster.
     pub path: Vec<u8>,
     /// Why it could not be read.
     pub why: String,

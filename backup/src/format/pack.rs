@@ -66,9 +66,9 @@ const _: () = assert!(SLOTS_FULL * SLOT_LEN_MAX < record::LEN_MAX);
 pub struct Slot {
     /// The blob's id.
     pub id: BlobId,
-    /// Its uncompressed length.
+    /// The blob's uncompressed length.
     pub len: u32,
-    /// Its stored length in the pack.
+    /// The blob's stored length in the pack.
     pub stored_len: u32,
 }
 
@@ -161,13 +161,13 @@ pub struct PackBuilder {
 
 /// A complete pack, ready to upload.
 pub struct FinishedPack {
-    /// Its name.
+    /// The pack's id.
     pub id: PackId,
-    /// Its bytes.
+    /// The pack's bytes.
     pub pieces: Vec<Bytes>,
-    /// Its blobs.
+    /// The blobs in the pack.
     pub slots: Vec<Slot>,
-    /// Its length.
+    /// The pack's length.
     pub len: u64,
 }
 

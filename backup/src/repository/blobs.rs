@@ -125,12 +125,12 @@ impl Blobs {
         })
     }
 
-    /// The repository that they are in.
+    /// Returns the repository that holds the blobs.
     pub fn repository(&self) -> &Arc<Repository> {
         &self.repository
     }
 
-    /// Their locations.
+    /// Returns the index of the blobs' locations.
     pub fn index(&self) -> Arc<Index> {
         read_lock(&self.index).clone()
     }

@@ -43,9 +43,9 @@ const TAIL_LEN: u64 = 64 << 10;
 pub struct Indexed {
     /// The pack's id.
     pub id: PackId,
-    /// Its length.
+    /// The pack's length.
     pub len: u64,
-    /// Its blobs.
+    /// The blobs in the pack.
     pub slots: Vec<Slot>,
 }
 
@@ -54,13 +54,13 @@ pub struct Indexed {
 pub struct Pack {
     /// The pack's id.
     pub id: PackId,
-    /// Its expected length.
+    /// The pack's expected length.
     pub len: u64,
     /// When it was stored, by the clock of the store.
     pub stored: Nanos,
-    /// Its blobs.
+    /// The blobs in the pack.
     pub slots: Vec<Slot>,
-    /// Its known damage.
+    /// The known damage to the pack.
     pub damage: Option<Damage>,
 }
 
@@ -69,7 +69,7 @@ pub struct Pack {
 pub struct Damage {
     /// A description for the user.
     pub why: String,
-    /// Its blobs that cannot be read.
+    /// The pack's unreadable blobs.
     pub bad: HashSet<BlobId>,
 }
 

@@ -12,9 +12,9 @@ pub type Source = (ClusterId, InodeId);
 /// Whether and how a repository's backups were last tested.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DrillState {
-    /// It has no backups.
+    /// The repository has no backups.
     Empty,
-    /// It has no readable record of a drill.
+    /// The repository has no readable record of a drill.
     Never,
     /// The last drill.
     Drilled(DrillRecord),

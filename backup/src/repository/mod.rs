@@ -89,19 +89,19 @@ pub const AT_ONCE: usize = 16;
 
 /// A repository.
 pub struct Repository {
-    /// Its store.
+    /// The store that holds the repository.
     pub store: Arc<dyn Store>,
-    /// Its keys.
+    /// The repository's keys.
     pub keys: Keys,
-    /// Its unique id.
+    /// The repository's unique id.
     pub id: String,
 }
 
 /// A backup in a listing, whose manifest may be unreadable.
 pub struct ListedBackup {
-    /// Its id.
+    /// The backup's id.
     pub id: BackupId,
-    /// Its manifest, or the error from reading it.
+    /// The backup's manifest, or the error from reading it.
     pub manifest: Result<Manifest>,
 }
 

@@ -95,7 +95,7 @@ type Sink<'a> = dyn FnMut(BlobId, Kind) -> Result<()> + Send + 'a;
 pub(crate) struct Marker {
     /// The directories walked so far, by [`directory_key`].
     walked: SpillMap<0>,
-    /// Those of them that have lost data.
+    /// The walked directories that have lost data.
     damaged: HashMap<[u8; 32], Arc<Lost>>,
 }
 

@@ -33,7 +33,7 @@ const END_MAX: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
 
 /// A stored garbage list.
 pub struct GarbageList {
-    /// Its name in its folder.
+    /// The list's name in its folder.
     pub name: String,
     /// When it was written, by the clock of the store.
     pub written: Nanos,
@@ -59,7 +59,7 @@ impl GarbageList {
 
 /// Another run that is active on the repository.
 pub struct ActiveRun {
-    /// Its name: the id of a backup.
+    /// The run's name, which is a backup id.
     pub name: String,
     /// When it began, by the clock of the store.
     pub since: Nanos,
@@ -71,7 +71,7 @@ pub struct ActiveRun {
 pub struct Run {
     /// The repository.
     pub repository: Arc<Repository>,
-    /// Its id, which is that of the backup that it makes.
+    /// The run's id, which is also the id of the backup that it makes.
     pub id: BackupId,
     /// When it began, by the clock of the store.
     pub since: Nanos,

@@ -47,7 +47,7 @@ pub struct Folder {
     inode: InodeId,
     /// The entries that it had before the restore.
     there: Arc<HashMap<Vec<u8>, Attr>>,
-    /// Its attributes when it was opened.
+    /// The directory's attributes when it was opened.
     attr: Arc<Attr>,
     /// Whether this restore has created it.
     is_new: bool,
@@ -65,7 +65,7 @@ impl Cluster {
         }
     }
 
-    /// Also restores the quotas, policies and schedules that a backup records. The schedules are paused.
+    /// Makes the restore include the quotas, policies and schedules that a backup records. The schedules are paused.
     #[doc(hidden)]
     #[must_use]
     pub fn with_settings(mut self, manifest: &Manifest) -> Cluster {

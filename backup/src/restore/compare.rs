@@ -131,7 +131,7 @@ mod tests {
     use crate::store::memory::Memory;
     use std::sync::Arc;
 
-    /// Too long to be expanded or read.
+    /// A length that is too large to be expanded or read.
     const HUGE: u64 = 1 << 60;
 
     struct Pieces(std::vec::IntoIter<Piece>);

@@ -42,7 +42,7 @@ use transport::Upload;
 
 /// A folder of an object store.
 pub struct Cloud {
-    /// Both change when the store turns out to need other requests than the default ones.
+    /// The settings and the client built from them. Both change when the store turns out to need a workaround.
     client: Mutex<(Settings, Arc<dyn ObjectStore>)>,
     has_answered: AtomicBool,
     lacks_conditional_put: AtomicBool,

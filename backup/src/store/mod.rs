@@ -26,9 +26,9 @@ pub type Pending<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 /// An object in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
-    /// Its name in its folder.
+    /// The object's name in its folder.
     pub name: String,
-    /// Its length.
+    /// The object's length.
     pub len: u64,
     /// When it was stored, by the clock of the store.
     pub modified: Nanos,

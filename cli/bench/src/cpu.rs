@@ -24,7 +24,7 @@ pub struct CpuTime {
 }
 
 impl Processes {
-    /// This process and those that own the UDP ports of the cluster's servers.
+    /// Finds the current process and the processes that own the UDP ports of the cluster's servers.
     pub fn find(status: &Status) -> Processes {
         let metaservers = status.metaservers.iter().map(|(_, address)| address);
         let dataservers = status.servers.iter().map(|server| &server.address);
@@ -46,7 +46,7 @@ impl Processes {
         }
     }
 
-    /// This process alone.
+    /// Selects only the current process.
     pub fn client_only() -> Processes {
         Processes {
             pids: BTreeSet::from([std::process::id()]),

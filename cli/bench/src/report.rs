@@ -86,7 +86,7 @@ impl Figure {
         self.spent.seconds * per / self.amount().max(1.0)
     }
 
-    /// Each kind of event with its JSON name, its total, and its count per megabyte or operation.
+    /// Returns the JSON name, the total, and the count per megabyte or operation of each kind of event.
     fn event_counts(&self) -> [(&'static str, Option<u64>, Option<f64>); 3] {
         let per = if self.is_bytes() { MB } else { 1.0 };
         let each = |count: u64| count as f64 * per / self.amount().max(1.0);

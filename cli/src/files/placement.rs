@@ -141,7 +141,7 @@ pub fn same_file(from: &str, to: &RemotePath) -> anyhow::Error {
 pub struct Arrivals(HashMap<Place, Arrival>);
 
 enum Arrival {
-    /// This source was put there.
+    /// The command has put the named source in this place.
     Created(String),
     /// A source has been there from the start, as `/b/f` in `mv /a/f /b/f /b`.
     Present,

@@ -18,7 +18,7 @@ const IDLE_EXTENTS_MAX: usize = 64;
 /// full page would make each random read of a fragmented file take milliseconds.
 const EXTENTS_AHEAD: u64 = 64;
 
-/// The same for a reader that goes from one window to the next.
+/// The number of extents to fetch ahead of a reader that goes from one window to the next.
 const EXTENTS_AHEAD_OF_SCAN: u64 = 512;
 
 /// The most that the distance grows per fetch, so that one hole in a fragmented file does not undo it.

@@ -22,7 +22,7 @@ const GAP_LEN_MAX: u32 = 8 << 10;
 
 /// The first segment that could not be read.
 pub(super) struct Failure {
-    /// Its offset in the file.
+    /// The segment's offset in the file.
     pub offset: u64,
     pub range: ChunkRange,
     pub error: Error,

@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_secs(10);
 /// How long an unfinished batch keeps its memory.
 const KEPT_FOR: Duration = Duration::from_secs(2);
 
-/// Each stride has a batch that is being read, and up to two after it.
+/// The limit on prefetched batches. Each stride has one that is being read, and up to two after it.
 const BATCHES_MAX: usize = 3 * STRIDES_MAX;
 
 /// The data of a record and its version. It may be incomplete, as at the end of the file.

@@ -60,11 +60,11 @@ pub struct ProbeResult {
 /// The role that a metaserver reported to a probe.
 #[derive(Debug)]
 pub enum Role {
-    /// It is the leader.
+    /// The metaserver is the leader.
     Leads,
-    /// It is not the leader. The value is the leader that it knows of, if any.
+    /// The metaserver is not the leader. The value is the leader that it knows of, if any.
     Follows(Option<ServerId>),
-    /// It did not reply, for this reason.
+    /// The metaserver did not reply. The value is the reason.
     Nothing(Error),
 }
 

@@ -25,7 +25,7 @@ pub(super) struct End {
     pub snapshots: Vec<Snapshot>,
     /// The mirrors that have their targets in this cluster.
     targets: Vec<Mirror>,
-    /// Those that have their sources in it.
+    /// The mirrors that have their sources in this cluster.
     sources: Vec<Mirror>,
 }
 

@@ -35,7 +35,7 @@ pub(super) enum Depth {
 /// How an entry of the target differs from its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mismatch {
-    /// It is missing or surplus, or has another type or other contents.
+    /// The entry is missing or surplus, or has another type or other contents.
     Entry(CheckMismatch),
     /// The owner or the group.
     Owner,
@@ -82,7 +82,7 @@ impl Finding {
 /// One name at both ends.
 pub(super) struct Compared {
     pub pair: Pair,
-    /// Its directory, unless it is the top.
+    /// The entry's parent directory, unless the entry is the top.
     pub above: Option<Arc<Pair>>,
     pub finding: Finding,
 }

@@ -16,10 +16,10 @@ use serde::{Deserialize, Serialize};
 /// The note about a directory of a present or former source. This is a stored format.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Sent {
-    /// Its copy in the other cluster.
+    /// The directory's copy in the other cluster.
     pub peer: Option<InodeId>,
     pub own: DirectorySettings,
-    /// Those of its settings that have reached the copy.
+    /// The directory's settings that have reached the copy.
     pub copied: DirectorySettings,
 }
 

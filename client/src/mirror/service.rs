@@ -29,7 +29,8 @@ const CLAIMS_MAX: usize = 20;
 const POLL: Duration = Duration::from_millis(500);
 const HEARTBEAT: Duration = Duration::from_secs(4);
 
-/// It spans several heartbeats, and the election of a leader.
+/// How long a service waits for a silent runner before it takes the mirror over. This spans several heartbeats and a
+/// leader election.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The settings of a target's latest service, or else of its latest round. This is a stored format.

@@ -80,7 +80,7 @@ pub async fn run(
 struct Directory {
     pair: Pair,
     parent: u64,
-    /// Its unfinished jobs and subdirectories, and one more while it is being walked.
+    /// The number of the directory's unfinished jobs and subdirectories, plus one while it is being walked.
     pending: usize,
     /// Whether it has been prepared for changes.
     is_open: bool,

@@ -72,7 +72,7 @@ enum Item {
 /// The contents of a file that a transaction creates.
 #[non_exhaustive]
 pub enum Upload {
-    /// These bytes, with these permissions.
+    /// Bytes from memory, and the file's permissions.
     Bytes(Bytes, NewMode),
     /// A local regular file, with its permissions, modification time, holes and `user.` attributes. The transaction
     /// fails if the file changes while it is read.

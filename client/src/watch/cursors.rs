@@ -20,7 +20,7 @@ pub struct Cursor {
     pub dir: Vec<u8>,
     /// The user whose cursor it is.
     pub uid: Uid,
-    /// Its name. That of a temporary cursor starts with `~`.
+    /// The cursor's name, which starts with `~` for a temporary cursor.
     pub name: String,
     /// The client machine whose cursor it is, if any.
     pub machine: Option<String>,

@@ -112,7 +112,7 @@ fn healthy() -> Polled {
     }
 }
 
-/// The same while the data of dataserver 2 is rebuilt.
+/// The cluster of [`healthy`] while the data of dataserver 2 is rebuilt.
 fn rebuilding() -> Polled {
     let mut polled = healthy();
     let Report {

@@ -98,7 +98,7 @@ pub struct Kerberos {
 /// The listener for WebHDFS.
 #[derive(Clone, Debug)]
 pub struct Web {
-    /// Its address.
+    /// The address on which WebHDFS listens.
     pub listen: SocketAddr,
     /// PEM files with a certificate chain and its key, for HTTPS.
     pub tls: Option<(PathBuf, PathBuf)>,

@@ -18,7 +18,7 @@ use std::time::Duration;
 pub struct TlsFiles {
     /// The gateway's certificate chain.
     pub chain: PathBuf,
-    /// Its private key. It may be in the same file.
+    /// The gateway's private key. It may be in the same file as the chain.
     pub key: PathBuf,
     /// The certificate authorities whose clients are admitted.
     pub client_ca: PathBuf,

@@ -36,9 +36,9 @@ pub struct PrunePolicy {
 /// Identifies the directory that was last backed up from a path.
 #[derive(Clone, Debug)]
 pub struct Directory {
-    /// Its cluster.
+    /// The directory's cluster.
     pub cluster: ClusterId,
-    /// Its path in that cluster.
+    /// The directory's path in its cluster.
     pub path: Vec<u8>,
 }
 
@@ -47,7 +47,7 @@ pub struct Directory {
 pub struct DirectoryPreview {
     /// The directory's path in its newest backup.
     pub path: Vec<u8>,
-    /// Its backups, oldest first.
+    /// The directory's backups, oldest first.
     pub backups: Vec<BackupPreview>,
 }
 

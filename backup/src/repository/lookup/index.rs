@@ -14,11 +14,11 @@ pub struct BlobLocation {
     /// Whether the pack has a [tree copy](crate::repository::tree_copies).
     pub(in crate::repository) has_copy: bool,
     is_garbage: bool,
-    /// Its offset in the pack.
+    /// The blob's offset in the pack.
     pub offset: u32,
-    /// Its stored length in the pack.
+    /// The blob's stored length in the pack.
     pub stored_len: u32,
-    /// Its length.
+    /// The blob's uncompressed length.
     pub len: u32,
 }
 

@@ -26,7 +26,7 @@ const INDEXES_AT_ONCE: usize = 6;
 /// An existing pack, without its blob list.
 pub(crate) struct PackInfo {
     pub(crate) id: PackId,
-    /// Its expected length.
+    /// The pack's expected length.
     pub(crate) len: u64,
     /// When it was stored, by the clock of the store.
     pub(crate) stored: Nanos,

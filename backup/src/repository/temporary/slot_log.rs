@@ -17,7 +17,7 @@ pub(crate) struct SlotRange {
     offset: u64,
     /// Number of blobs.
     pub(crate) count: usize,
-    /// Their total stored length.
+    /// The total stored length of the pack's blobs.
     pub(crate) stored_len: u64,
 }
 

@@ -11,7 +11,7 @@ type Key = [u8; KEY_LEN];
 /// Entries kept in memory. Smaller maps never use a file.
 const RECENT_MAX: usize = if cfg!(test) { 20 } else { 100_000 };
 
-/// This many tables of one level are merged into one of the next level.
+/// The number of tables of one level that are merged into one table of the next level.
 const FAN_IN: usize = 8;
 
 /// A lookup ends with one read of at most this many entries.

@@ -536,7 +536,7 @@ async fn after_a_wrong_clock_no_more_backups_are_forgotten_than_before() {
     }
 }
 
-/// Another file with the same bytes may be deduplicated against them.
+/// Another file with the same bytes may be deduplicated against the abandoned file's blobs.
 #[tokio::test]
 async fn the_blobs_of_an_abandoned_file_are_still_stored() {
     let (_, repository) = new(None).await;

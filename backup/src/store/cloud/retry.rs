@@ -11,7 +11,7 @@ pub const RETRY_FOR: Duration = Duration::from_secs(600);
 /// Retries if the store has never responded, so that its address is probably wrong, or if the failure is unclear.
 const FEW_RETRIES: u32 = 7;
 
-/// Those few retries also end this long after the request began, but there is always one.
+/// The time limit on [`FEW_RETRIES`], from the start of the request. The first retry is made even after this limit.
 const FEW_RETRIES_FOR: Duration = Duration::from_secs(30);
 
 const FIRST_DELAY: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 100 });

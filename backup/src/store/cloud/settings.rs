@@ -57,7 +57,7 @@ pub struct Settings {
     prefix: &'static str,
     /// Applied in this order, so `AWS_ENDPOINT_URL` overrides `AWS_ENDPOINT`.
     variables: BTreeMap<String, String>,
-    /// Those that the store turned out to need. Variables override them.
+    /// The workarounds that the store turned out to need. Variables override them.
     workarounds: BTreeSet<Workaround>,
     timeout: Option<Duration>,
     connect_timeout: Option<Duration>,
@@ -151,7 +151,7 @@ impl Settings {
         })
     }
 
-    /// These settings with a workaround. `None` for services other than S3.
+    /// Returns a copy of the settings with `workaround` added, or `None` for services other than S3.
     pub fn with(&self, workaround: Workaround) -> Option<Settings> {
         (self.prefix == "AWS_").then(|| {
             let mut settings = self.clone();

@@ -29,7 +29,7 @@ pub enum Holder {
     Unknown,
     /// A known process.
     Process {
-        /// Its pid.
+        /// The holder's pid.
         pid: u32,
         /// Whether its cluster is ready.
         ready: bool,

@@ -41,9 +41,9 @@ struct Servers {
 /// How a cluster runs.
 #[derive(Clone, Copy, Debug)]
 pub struct RunMode {
-    /// Each server in a process of its own.
+    /// Whether each server runs in a process of its own.
     pub processes: bool,
-    /// This process was started by `--detach`.
+    /// Whether the current process was started by `--detach`.
     pub detached: bool,
     /// The address of the HDFS gateway, if there is one.
     pub hdfs: Option<SocketAddr>,

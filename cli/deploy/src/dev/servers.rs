@@ -27,7 +27,7 @@ impl Server {
         metaservers.chain(dataservers).collect()
     }
 
-    /// Its server id.
+    /// Returns the server's id.
     pub fn id(self) -> ServerId {
         match self {
             Server::Meta(id) | Server::Data(id) => id,
@@ -59,7 +59,7 @@ pub enum State {
     Running,
     /// The process is stopped by SIGSTOP and keeps all its resources.
     Paused,
-    /// It has no process.
+    /// The server has no process.
     Dead,
 }
 
@@ -77,15 +77,15 @@ impl fmt::Display for State {
 /// A server as `quarry dev status` shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerInfo {
-    /// Its name.
+    /// The server's name.
     pub name: String,
-    /// Its server id.
+    /// The server's id.
     pub server: ServerId,
-    /// Its listen address.
+    /// The server's listen address.
     pub address: String,
-    /// Its pid, which all servers share in single-process mode.
+    /// The server's pid, which all servers share in single-process mode.
     pub pid: Option<u32>,
-    /// Its state.
+    /// The state of the server's process.
     pub state: State,
     /// The exit status of its latest process, if it is dead.
     pub ended: Option<String>,

@@ -13,7 +13,7 @@ pub struct MetaserverFiles<'a> {
     pub identity: &'a str,
     /// The text of the CA file.
     pub authority: &'a str,
-    /// Its advertised address.
+    /// The metaserver's advertised address.
     pub address: &'a Address,
     /// The seed, for a new cluster.
     pub seed: Option<&'a ClusterSeed>,

@@ -38,7 +38,7 @@ const FOLLOW_UP_WAIT: Duration = Duration::from_secs(2);
 pub struct Server {
     pub role: ServerRole,
     pub id: ServerId,
-    /// Its `host:port`.
+    /// The server's `host:port`.
     pub address: String,
     /// Whether the leader hears from it.
     pub liveness: Liveness,

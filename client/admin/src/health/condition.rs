@@ -163,7 +163,7 @@ pub enum Condition {
     UnreadableChunks {
         chunks: u64,
     },
-    /// They may do so, but the leader does not know which replicas are bad.
+    /// Bad replicas and down disks may leave too few copies of a chunk, but the leader does not know which replicas are bad.
     MaybeUnreadable,
     /// No disk makes progress with a rebuild, a drain or a move.
     BackfillStalled {
@@ -209,7 +209,7 @@ impl Condition {
         self.class().1
     }
 
-    /// Its label in the metrics. These values are a stable interface.
+    /// The condition's label in the metrics. These values are a stable interface.
     pub fn kind(&self) -> &'static str {
         self.class().0
     }

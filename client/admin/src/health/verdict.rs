@@ -20,7 +20,7 @@ pub enum Severity {
 }
 
 impl Severity {
-    /// Its name in text, JSON and the metrics.
+    /// The severity's name in text, JSON and the metrics.
     pub fn name(self) -> &'static str {
         match self {
             Severity::Ok => "ok",
@@ -42,7 +42,7 @@ pub enum Verdict {
     NewLeader,
     /// There is a problem that no other verdict describes.
     Problem,
-    /// There are several such problems.
+    /// There are several problems that no other verdict describes.
     SeveralProblems,
     /// Replicas are missing.
     UnderReplicated,

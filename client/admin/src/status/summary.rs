@@ -53,7 +53,7 @@ pub struct Summary {
     /// The keys that other subsystems add.
     #[serde(flatten)]
     pub sections: BTreeMap<&'static str, serde_json::Value>,
-    /// Their lines of text, each with its label.
+    /// The lines of text that other subsystems add, each with its label.
     #[serde(skip)]
     pub section_lines: Vec<(&'static str, String)>,
 }
@@ -66,7 +66,7 @@ pub struct Metaserver {
     pub role: Role,
     pub votes: bool,
     pub answers: bool,
-    /// Its release when it was last reached.
+    /// The metaserver's release when it was last reached.
     pub version: Option<String>,
 }
 
@@ -82,7 +82,7 @@ pub struct Server {
     /// Bytes used on all its disks, if any has reported.
     pub used: Option<u64>,
     pub total: Option<u64>,
-    /// Its release when it was last reached.
+    /// The dataserver's release when it was last reached.
     pub version: Option<String>,
 }
 

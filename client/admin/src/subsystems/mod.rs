@@ -27,7 +27,7 @@ pub struct Section {
     pub json: Vec<(&'static str, Value)>,
     /// Lines of the overview, each with its label.
     pub lines: Vec<(&'static str, String)>,
-    /// Its problems and notices.
+    /// The subsystem's problems and notices.
     pub conditions: Vec<Condition>,
 }
 

@@ -26,18 +26,18 @@ const PATHS_AT_ONCE: usize = 128;
 /// A client, with its sessions in all shards.
 #[derive(Clone, Debug)]
 pub struct ClientInfo {
-    /// Its id.
+    /// The client's id.
     pub id: ClientTag,
     /// The user in its certificate.
     pub user: String,
     /// `None` for a session whose client has not reported to a new leader yet.
     pub remote: Option<Remote>,
-    /// Its sessions. A client that has only read briefly has none.
+    /// The client's sessions. A client that has only read briefly has none.
     pub sessions: Vec<SessionInfo>,
 }
 
 impl ClientInfo {
-    /// Its open files at the last renewals, and those that it has locked. `None` until every session has reported.
+    /// The files that the client had open at its last renewals, or has locked. `None` until every session has reported.
     pub fn open_files(&self) -> Option<Vec<InodeId>> {
         let mut all: Vec<InodeId> = self.locks().map(|(inode, _)| *inode).collect();
         for session in &self.sessions {
@@ -48,7 +48,7 @@ impl ClientInfo {
         (!self.sessions.is_empty()).then_some(all)
     }
 
-    /// Its locks.
+    /// The locks of all the client's sessions.
     pub fn locks(&self) -> impl Iterator<Item = &(InodeId, Lock)> {
         self.sessions.iter().flat_map(|session| &session.locks)
     }

@@ -7,7 +7,8 @@ use quarry_common::ids::ServerId;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::{AdminOp, MetaserverStatus};
 
-/// Each attempt pauses the clients, so a successor that keeps losing the election is given up on.
+/// The limit on attempts to transfer leadership. It stops a successor that keeps losing the election from pausing the
+/// clients again and again.
 const ATTEMPTS: usize = 3;
 
 impl Client {

@@ -87,7 +87,7 @@ impl Checker {
         expect_reply!(reply, FsckReply::Chunks(page) => page, "a page of chunks")
     }
 
-    /// Those of `chunks` that are referenced now, and a map that is at least as new as that answer.
+    /// Returns the subset of `chunks` that is referenced now, and a map that is at least as new as that answer.
     pub async fn lookup(
         &self,
         pool: PoolId,

@@ -49,7 +49,7 @@ pub struct Finding {
     pub bad: Vec<BadReplica>,
     /// The disks that may have the chunk and did not answer.
     pub unasked: Vec<DiskId>,
-    /// Its placement group kept changing, so nothing else is known.
+    /// Whether the chunk's placement group kept changing, so that nothing else is known.
     pub is_unsettled: bool,
 }
 

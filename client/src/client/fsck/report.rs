@@ -90,11 +90,11 @@ pub struct CountProblem {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum FileState {
-    /// All of them were repaired.
+    /// All problems of the file's chunks were repaired.
     Repaired,
     /// A chunk has a wrong reference count.
     Miscounted,
-    /// It can be read, but a chunk has a bad replica or fragment.
+    /// The file can be read, but a chunk has a bad replica or fragment.
     Degraded,
     /// A chunk's placement group has no good replica or too few fragments, but silent or other disks may have them.
     Unavailable,
@@ -121,7 +121,7 @@ impl FileState {
 pub struct AffectedFile {
     /// The file, with the chunk that determines its state.
     pub file: FileUse,
-    /// Its state.
+    /// The file's state.
     pub state: FileState,
     /// The problem of that chunk.
     pub cause: ProblemKind,
@@ -143,7 +143,7 @@ pub struct UncheckedDisk {
 pub struct FsckReport {
     /// The chunks that were checked.
     pub chunks: u64,
-    /// Their bytes, without replication.
+    /// The bytes in the checked chunks, without replication.
     pub bytes: u64,
     /// The bad replicas and wrong counts that were found.
     pub problems: u64,

@@ -42,7 +42,7 @@ struct Target {
 struct Candidate {
     entry: DeletedEntry,
     dir: InodeId,
-    /// It still has its name in `dir`, which is part of a tree that was removed in one step.
+    /// Whether the entry still has its name in `dir`, which is part of a tree that was removed in one step.
     is_linked: bool,
 }
 

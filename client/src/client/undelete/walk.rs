@@ -21,7 +21,7 @@ pub struct DeletedEntry {
     pub path: Vec<u8>,
     /// The version of the deletion, which [`Client::undelete`] accepts.
     pub at: Version,
-    /// Its attributes while it was deleted.
+    /// The entry's attributes while it was deleted.
     pub attr: Attr,
 }
 

@@ -47,11 +47,11 @@ impl Streak {
 struct Candidate {
     /// The changes since the last request.
     changes: u64,
-    /// Its own streak, which a failure in another directory does not end.
+    /// The directory's own streak, which a failure in another directory does not end.
     streak: Streak,
     /// The end and the length of the last backoff.
     backoff: Option<(Instant, Duration)>,
-    /// One of its subdirectories has been requested.
+    /// Whether one of the directory's subdirectories has been requested.
     is_entered: bool,
 }
 

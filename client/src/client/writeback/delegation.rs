@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 /// The ids that come with a delegation. Most new directories stay small.
 pub const FIRST_INODES: u32 = 1_024;
 
-/// Each further range is this many times as large as the one before.
+/// The factor by which each further range of inode ids is larger than the one before.
 const GROWTH: u32 = 4;
 
 /// How long a cache above the client may keep a predicted answer. No invalidation covers it, so the delegation is
@@ -72,7 +72,7 @@ pub struct Delegation {
     pub scope: Scope,
     /// The session that holds it.
     pub session: SessionId,
-    /// Its names and inodes.
+    /// The names and inodes under the delegation.
     pub tree: Tree,
     /// Whether it is in use.
     pub phase: Phase,

@@ -37,7 +37,7 @@ pub struct Commit {
     pub origin: Origin,
     /// The changes.
     pub steps: Vec<Step>,
-    /// Their keys in the journal.
+    /// The journal keys of the steps.
     pub keys: Vec<u64>,
     /// The new files that are still open, and need tokens.
     pub open: Vec<InodeId>,

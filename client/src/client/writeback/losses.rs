@@ -47,13 +47,13 @@ impl Loss {
 pub struct LostPaths {
     /// The directory.
     pub top: InodeId,
-    /// What the log calls the directory if the cluster cannot give its path.
+    /// The directory's name in the log if the cluster cannot give its path.
     pub label: String,
     /// The paths, each of which is empty or begins with a slash.
     pub below: Vec<Vec<u8>>,
 }
 
-/// What the loss of some entries affects.
+/// The authors, files and paths that the loss of some entries affects.
 #[derive(Debug)]
 pub struct Damage {
     /// One loss for each author.

@@ -158,9 +158,9 @@ impl Origins {
 /// Steps that are committed together.
 #[derive(Debug)]
 pub struct Entry {
-    /// Its place in the queue.
+    /// The entry's position in the queue.
     pub position: Position,
-    /// Its tree and user.
+    /// The tree and the user that the steps belong to.
     pub origin: Origin,
     /// The steps, with their keys in the journal.
     pub steps: Vec<(u64, Step)>,

@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Each process that continues a session numbers its requests from a new multiple of this. No process makes as many.
+/// The request numbers reserved for one process, more than it can use. Each process that continues a session starts at a
+/// new multiple of this.
 const NUMBERS_PER_PROCESS: u64 = 1 << 48;
 
 #[doc(hidden)]

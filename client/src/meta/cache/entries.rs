@@ -45,7 +45,8 @@ impl Default for Capacity {
 }
 
 impl Capacity {
-    /// It grows little, because a mount that loses its lease must expire every name in the kernel.
+    /// Returns the capacity for `computer`. It grows little with the computer's size, because a mount that loses its lease
+    /// must expire every name in the kernel.
     pub fn of(computer: Computer) -> Capacity {
         Capacity(NAMES_MAX * computer.scale().min(2))
     }

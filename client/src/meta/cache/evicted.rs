@@ -8,7 +8,8 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// This holds a generation of the largest cache. Further items stay registered until they change or the stream ends.
+/// The limit on queued items, enough for a generation of the largest cache. Further items stay registered until they
+/// change or the stream ends.
 const QUEUED_MAX: usize = 3 << 17;
 
 /// An inode, or a name in it.

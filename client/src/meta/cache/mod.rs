@@ -102,7 +102,7 @@ pub(crate) struct PendingRequest<'a> {
     /// The directories that it removes entries from.
     left: Vec<InodeId>,
     renamed: Vec<renaming::Place>,
-    /// Its keys in [`SharedCache::name_changes`].
+    /// The request's keys in [`SharedCache::name_changes`].
     changed_dirs: BTreeSet<Option<InodeId>>,
 }
 

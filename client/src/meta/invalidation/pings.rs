@@ -10,7 +10,7 @@ const QUIET_AFTER: Duration = Duration::from_secs(10);
 /// The pings of one stream.
 pub(super) struct Pings {
     last: u64,
-    /// Each with the time at which it was sent, oldest first.
+    /// The unanswered pings, each with the time at which it was sent, oldest first.
     unanswered: VecDeque<(u64, Instant)>,
     quiet_since: Instant,
     has_skipped: bool,

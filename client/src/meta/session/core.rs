@@ -10,7 +10,7 @@ pub struct Core {
     session: Option<SessionId>,
     last: u64,
     open: BTreeSet<u64>,
-    /// Another process may be using the session, so this one must not.
+    /// Whether this process must not use the session, because another process may be using it.
     pub is_frozen: bool,
 }
 

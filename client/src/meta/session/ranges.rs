@@ -525,7 +525,7 @@ mod tests {
         }
     }
 
-    /// Otherwise its abandoned and removed chunks could not be garbage collected before it exits.
+    /// If the client held back its abandoned and removed chunks, they could not be garbage collected before it exits.
     #[test]
     fn a_client_that_lives_for_months_holds_back_only_its_open_chunks() {
         const DAY: u64 = 24 * 3600;

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 pub(super) struct Counterpart {
     pub old: Attr,
     pub new: Attr,
-    /// Its path in the new snapshot.
+    /// The inode's path in the new snapshot.
     pub path: Vec<u8>,
     /// The target's inode as of the base.
     pub target: Attr,

@@ -32,9 +32,9 @@ const WRITE_AND_SEARCH: u8 = 0o3;
 
 /// A directory that stays in place, because a replacement would not have its settings.
 struct Staying {
-    /// Its path, for messages.
+    /// The directory's path, for messages.
     path: Vec<u8>,
-    /// Its attributes in the snapshot.
+    /// The directory's attributes in the snapshot.
     was: Attr,
     /// The temporary copy of its old state.
     copy: InodeId,
@@ -97,10 +97,10 @@ impl Swap {
 /// Where the directories that [`Client::restore`] replaced went, if they were not deleted under their own names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Replaced {
-    /// They remain under this path, because one of them has snapshots.
+    /// The replaced directories remain under this path, because one of them has snapshots.
     Kept(Vec<u8>),
-    /// They were deleted under this path, because the caller may not remove a whole tree in one operation, or one of
-    /// them spans shards below feature level 4. Undelete this path to recover them.
+    /// The replaced directories were deleted under this path, because the caller may not remove a whole tree in one
+    /// operation, or one of them spans shards below feature level 4. Undelete this path to recover them.
     Removed(Vec<u8>),
 }
 

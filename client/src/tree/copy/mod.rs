@@ -315,7 +315,7 @@ struct Listing {
     to: Vec<u8>,
     into: InodeId,
     is_new: bool,
-    /// This source directory and those above it, if symbolic links are followed.
+    /// The source directory and its ancestors, if symbolic links are followed.
     ancestors: Vec<InodeId>,
 }
 
@@ -332,13 +332,13 @@ struct Listed {
 /// The result of a task.
 enum Done {
     Listed(Box<Listing>, Listed),
-    /// Each entry has the inode of its copy, or `None` if it became a hard link.
+    /// The processed entries, each with the inode of its copy, or `None` if it became a hard link.
     Copied(Vec<(Entry, Result<Option<InodeId>>)>),
 }
 
 /// The copy of a file with hard links.
 enum FirstName {
-    /// Its other names wait for it.
+    /// The copy is in progress, and the file's other names wait for it.
     InFlight(Vec<Entry>),
     Copied(InodeId),
 }
@@ -355,7 +355,7 @@ struct Copy {
     copies: HashMap<InodeId, FirstName>,
     /// The number of directories that are not completely listed.
     unlisted: usize,
-    /// Their attributes are set last, after all changes to their entries.
+    /// The destination directories. Their attributes are set last, after all changes to their entries.
     made: Vec<Made>,
 }
 

@@ -99,7 +99,7 @@ struct Download {
     listing: JoinSet<(Listing, Result<Vec<Found>>)>,
     /// An entry keeps its slot until its outcome is handled, which may end the transfer.
     downloading: JoinSet<(Vec<u8>, Result<Copied>, Slot)>,
-    /// Their modes and times are set last, when nothing changes in them any more.
+    /// The destination directories. Their modes and times are set last, when nothing changes in them any more.
     directories: Vec<Arc<Directory>>,
 }
 

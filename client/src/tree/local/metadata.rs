@@ -36,9 +36,9 @@ pub struct Saved {
 /// Which of the saved extended attributes are written.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Selection {
-    /// Those that the options of [`Saved`] select.
+    /// The attributes that the options of [`Saved`] select.
     Preserved,
-    /// The same, and the entry loses the others of those kinds.
+    /// The attributes that the options of [`Saved`] select. The entry loses its other attributes of those kinds.
     Synced,
     /// All of them, because the caller has already selected.
     All,

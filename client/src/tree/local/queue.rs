@@ -12,7 +12,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-/// Another thread starts when more jobs than this wait for each running one.
+/// The number of waiting jobs per running thread above which another thread starts.
 const BACKLOG_PER_THREAD: usize = 8;
 
 /// A thread delivers its results when it has this many or runs out of work, so that one wake-up serves several files.

@@ -101,7 +101,7 @@ impl Change {
 /// A copy that has all the metadata that it can get.
 #[derive(Debug)]
 pub struct Settled {
-    /// Its attributes.
+    /// The copy's attributes.
     pub attr: Attr,
     /// How it differs from its source.
     pub mismatches: Vec<Mismatch>,

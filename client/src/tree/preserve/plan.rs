@@ -110,7 +110,7 @@ impl Refused {
 /// The result of [`plan`].
 #[derive(Debug)]
 pub struct Plan {
-    /// Each step relies on those before it, so a refusal calls for a new plan.
+    /// The steps, in order. Each relies on those before it, so a refusal calls for a new plan.
     pub(crate) steps: Vec<Step>,
     /// The metadata that is left out on purpose.
     pub(crate) warnings: Vec<Mismatch>,

@@ -24,7 +24,7 @@ type Origin = (ClusterId, InodeId);
 /// The contents of a local directory, in the order of their names.
 #[derive(Default)]
 pub(super) struct Listed {
-    /// Each with its origin, if it lies on a mount of a cluster.
+    /// The subdirectories, each with its origin if it lies on a mount of a cluster.
     pub directories: Vec<(PathBuf, Metadata, Option<Origin>)>,
     pub others: Vec<(PathBuf, Metadata)>,
     pub failed: Vec<(PathBuf, Error)>,

@@ -45,7 +45,7 @@ struct Parent {
 /// A finished step of preparing a directory.
 enum Prepared {
     Listed(Box<Directory>, Result<Listed>),
-    /// Its subdirectories, and for each its counterpart and whether that is new.
+    /// A directory's subdirectories, and for each its counterpart in the cluster and whether that is new.
     Made(
         Arc<Parent>,
         Vec<(PathBuf, Metadata)>,
@@ -66,7 +66,7 @@ struct Upload {
     preparing: JoinSet<Prepared>,
     /// An entry keeps its slot until its outcome is handled, which may end the transfer.
     uploading: JoinSet<(PathBuf, Result<Copied>, Slot)>,
-    /// Their attributes are set last, when nothing changes in them any more.
+    /// The directories whose attributes are set last, when nothing changes in them any more.
     directories: Vec<Directory>,
 }
 

@@ -36,11 +36,11 @@ pub type Refuses = Box<dyn Fn(&Op) -> Option<Code> + Send>;
 /// The injected faults.
 #[derive(Default)]
 pub struct Faults {
-    /// This many mutations are applied, but their replies are lost.
+    /// The number of mutations that are applied, but whose replies are lost.
     pub answers_lost: u32,
-    /// This many mutations are lost before they arrive.
+    /// The number of mutations that are lost before they arrive.
     pub requests_lost: u32,
-    /// This many mutations are refused as overloaded.
+    /// The number of mutations that are refused as overloaded.
     pub overloaded: u32,
     /// The delay of the reply to the next mutation.
     pub answer_late: Duration,
@@ -54,7 +54,7 @@ pub struct Faults {
     pub meta_others: BTreeSet<ServerId>,
     /// The next map comes in two pages, and the first row changes between them.
     pub map_in_pages: bool,
-    /// This many mutations with receipts are refused, as if the members had changed.
+    /// The number of mutations with receipts that are refused, as if the members had changed.
     pub old_receipts: u32,
     /// Files of these names cannot be removed.
     pub denied: BTreeSet<Vec<u8>>,
@@ -62,7 +62,7 @@ pub struct Faults {
     pub refuses: Option<Refuses>,
     /// Entries with these names disappear just before their removal, which fails with this code.
     pub removed_first: BTreeMap<Vec<u8>, Code>,
-    /// These directories cannot be listed.
+    /// The directories that cannot be listed.
     pub closed: BTreeSet<InodeId>,
     /// Every session is unknown from now on.
     pub sessions_lost: bool,
@@ -72,9 +72,9 @@ pub struct Faults {
     pub ends_session: Option<fn(&Op) -> bool>,
     /// The delay of replies to metadata reads. They show the state at the request's arrival.
     pub reads_late: Duration,
-    /// These metaservers do not answer.
+    /// The metaservers that do not answer.
     pub silent: BTreeSet<ServerId>,
-    /// These metaservers are followers that know of no leader.
+    /// The metaservers that are followers and know of no leader.
     pub followers: BTreeSet<ServerId>,
     /// The membership that each metaserver reports.
     pub members: BTreeMap<ServerId, Members>,
@@ -88,13 +88,13 @@ pub struct Faults {
     pub given_up_after: VecDeque<Duration>,
     /// The certificates of these dataservers are refused.
     pub refused: BTreeSet<ServerId>,
-    /// These disks are full.
+    /// The disks that are full.
     pub full: BTreeSet<DiskId>,
-    /// These disks serve wrong bytes.
+    /// The disks that serve wrong bytes.
     pub corrupt: BTreeSet<DiskId>,
-    /// These disks answer reads only after this long.
+    /// The disks that answer reads late, each with its delay.
     pub slow: BTreeMap<DiskId, Duration>,
-    /// These disks answer no reads.
+    /// The disks that answer no reads.
     pub dead: BTreeSet<DiskId>,
     /// The files of these disks hold wrong bytes.
     pub bad_files: BTreeSet<DiskId>,
@@ -112,7 +112,7 @@ pub struct Faults {
     pub no_files: bool,
     /// Requests from the client do not reach these dataservers. Pipelines still do.
     pub cut_off: BTreeSet<ServerId>,
-    /// These dataservers run release 0.1.0.
+    /// The dataservers that run release 0.1.0.
     pub first_release: BTreeSet<ServerId>,
     /// The round trip that the connections to dataservers report.
     pub round_trip: Duration,

@@ -170,7 +170,7 @@ async fn contents(client: &Client, path: &[u8]) -> String {
     String::from_utf8(bytes).unwrap()
 }
 
-/// This is how a reused inode number looks.
+/// The test overwrites the file during the upload, which looks the same as a reused inode number.
 #[tokio::test]
 async fn a_name_that_is_listed_when_its_file_has_other_contents_is_no_second_name() {
     let fake = Fake::new(3);

@@ -18,7 +18,7 @@ const FULL_PACKET_LENS: RangeInclusive<i32> = 64_512..=65_536;
 /// The pause in the input that starts a commit after a full packet, which a flush rarely ends with.
 const PAUSE_AFTER_FULL: Duration = Duration::from_millis(100);
 
-/// The same after other whole pieces: a flush, or a full packet of another size.
+/// The pause that starts a commit after any other packet of whole pieces: a flush, or a full packet of another size.
 const PAUSE_AFTER_WHOLE_PIECES: Duration = Duration::from_millis(2);
 
 /// The longest that a packet waits for its commit to start, however steadily others follow.

@@ -20,7 +20,7 @@ use quarry_common::{Code, Error};
 pub(crate) struct Found {
     /// The caller's client, or its view of the snapshot that the path leads into.
     pub client: Client,
-    /// Its absolute path in Quarry.
+    /// The absolute path of the file or directory in Quarry.
     pub path: Vec<u8>,
     pub attr: Attr,
     pub layout: Layout,

@@ -15,7 +15,7 @@ use http::request::Parts;
 use http::uri::Authority;
 use quarry_common::time::Nanos;
 
-/// Its value is `UID.REAL_UID.ISSUED_AT.MAC`.
+/// The query parameter that carries the signed grant. Its value is `UID.REAL_UID.ISSUED_AT.MAC`.
 pub(super) const PARAMETER: &str = "grant";
 
 /// As for a block token. fsspec sends all parts of an upload to one URL.

@@ -112,7 +112,7 @@ struct Sweep<'a> {
 enum Outcome {
     Kept,
     Expired,
-    /// It may be due, but cannot be deleted for this reason.
+    /// The key may be due, but cannot be deleted. The value is the reason.
     Skipped(String),
 }
 

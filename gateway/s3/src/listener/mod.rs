@@ -23,10 +23,10 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
-/// Each item of user metadata is a header.
+/// The limit on the headers of a request. Each item of user metadata is a header.
 const HEADERS_MAX: usize = 512;
 
-/// This many connections get large buffers, which are faster, but which a paused connection keeps.
+/// The number of connections that get large buffers. Those are faster, but a paused connection keeps them.
 const LARGE_CONNECTIONS_MAX: usize = 128;
 
 /// The sizes of hyper's buffers.

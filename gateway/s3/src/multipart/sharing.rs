@@ -21,7 +21,7 @@ const PATHS_AT_ONCE: usize = 256;
 /// The other users who have access to an upload.
 #[derive(Default)]
 pub(super) struct Sharing {
-    /// They may list and remove the upload.
+    /// The users who may list and remove the upload.
     owners: BTreeSet<Uid>,
     /// The owners who may also read its parts.
     readers: BTreeSet<Uid>,

@@ -23,7 +23,7 @@ const ATTEMPTS_MAX: usize = 16;
 pub(super) struct UploadDir {
     pub id: UploadId,
     pub inode: InodeId,
-    /// Its parent, the user's uploads directory.
+    /// The parent directory, which holds the user's uploads.
     pub uploads: InodeId,
 }
 

@@ -39,7 +39,7 @@ pub(crate) struct SettingsCache(Mutex<Entries>);
 
 #[derive(Default)]
 struct Entries {
-    /// Each with the time at which its load began.
+    /// The cached settings, each with the time at which its load began.
     by_name: HashMap<String, (Instant, Arc<Settings>)>,
     /// Keeps a load that an invalidation has overtaken out of the cache.
     invalidated_at: Option<Instant>,

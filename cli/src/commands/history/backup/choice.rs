@@ -27,9 +27,9 @@ pub struct Choice {
 
 /// A selected backup.
 pub struct Chosen {
-    /// Its id.
+    /// The backup's id.
     pub id: BackupId,
-    /// Its manifest.
+    /// The backup's manifest.
     pub manifest: Manifest,
     /// The paths of all directories that could have been meant.
     pub directories: Vec<String>,

@@ -42,9 +42,9 @@ pub struct Password {
 struct Supplied {
     /// Where it comes from, for messages.
     source: String,
-    /// Its text, without byte order mark and carriage return. New repositories use this.
+    /// The password without byte order mark and carriage return. New repositories use this form.
     text: Vec<u8>,
-    /// Its exact bytes, which release 0.1.0 used.
+    /// The password's exact bytes, which release 0.1.0 used.
     raw: Vec<u8>,
     /// Whether the file has text after its first line.
     has_more: bool,

@@ -66,7 +66,7 @@ pub struct Deploy {
 
 /// A server of the cluster.
 struct Server {
-    /// Its local directory.
+    /// The server's local directory.
     dir: PathBuf,
     host: String,
     files: ServerFiles,

@@ -17,7 +17,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Each service has a directory here that is named after its role, as in packaging/systemd.
+/// The parent of the services' directories. Each is named after its service's role, as in packaging/systemd.
 pub(super) const STATE: &str = "/var/lib/quarry";
 
 /// The limit on standard input. The files of two servers have a few KiB.

@@ -121,10 +121,10 @@ impl ServerFiles {
         self.config.get(key)
     }
 
-    /// The same files with another configuration.
+    /// Returns a copy of the server's files with `text` as the configuration.
     ///
     /// # Errors
-    /// It is not TOML.
+    /// `text` is not TOML.
     pub fn with_config(&self, text: String) -> Result<ServerFiles> {
         let mut texts = self.texts.clone();
         texts.insert(self.config_name(), text);

@@ -7,10 +7,10 @@ use serde::Deserialize;
 use std::time::Duration;
 use toml::{Table, Value};
 
-/// The top-level keys among them.
+/// The top-level configuration keys that become [`DataserverOptions`].
 pub(super) const KEYS: [&str; 3] = ["class", "repair_rate_mib", "disk_timeout_seconds"];
 
-/// Their values.
+/// The values of the configuration keys that become [`DataserverOptions`].
 #[derive(Deserialize)]
 pub(super) struct Keys {
     class: Option<String>,

@@ -57,7 +57,7 @@ pub fn text(report: &Reconciliation) -> String {
     text
 }
 
-/// The same as JSON.
+/// Returns the report on the shards and the repairs as JSON.
 pub fn json(report: &Reconciliation) -> Value {
     let repair = |repair: &Repair| {
         json!({

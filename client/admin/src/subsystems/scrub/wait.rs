@@ -89,7 +89,7 @@ impl Waiter {
 pub struct Outcome {
     /// The disks of the request.
     status: ScrubStatus,
-    /// Those that went out meanwhile.
+    /// The requested disks that were marked out or removed during the scrub.
     gone: Vec<DiskId>,
     took: Duration,
 }

@@ -279,7 +279,7 @@ fn dir(size: u64) -> Attr {
     }
 }
 
-/// This client has changed these names, and the directory then has `size` entries.
+/// Reports that this client has changed the given names, after which the directory has `size` entries.
 fn changed(changed: &[&str], size: u64) -> Watched {
     Watched {
         here: Changes {

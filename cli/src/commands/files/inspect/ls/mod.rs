@@ -46,11 +46,11 @@ pub struct Ls {
 pub struct Line {
     /// The displayed name: a name in a directory, or the path as given.
     pub name: Vec<u8>,
-    /// Its path.
+    /// The entry's path.
     pub path: Vec<u8>,
-    /// Its file type.
+    /// The entry's file type.
     pub kind: FileKind,
-    /// Its attributes, unless only names are listed.
+    /// The entry's attributes, unless only names are listed.
     pub attr: Option<Attr>,
     /// The target of a symbolic link, if it is displayed.
     pub target: Option<Vec<u8>>,

@@ -35,11 +35,11 @@ struct Directive {
 
 /// The file to describe.
 pub struct Subject<'a> {
-    /// Its path, prepared for standard output.
+    /// The file's path, prepared for standard output.
     pub name: &'a [u8],
-    /// Its path.
+    /// The file's path.
     pub path: &'a [u8],
-    /// Its attributes.
+    /// The file's attributes.
     pub attr: &'a Attr,
     /// The target, if it is a symbolic link.
     pub target: Option<&'a [u8]>,

@@ -22,7 +22,7 @@ const REPLACED: [&str; 6] = [
     "metaservers",
 ];
 
-/// The other keys that hold paths, which are relative to the former configuration file.
+/// The keys outside [`REPLACED`] that hold paths, which are relative to the former configuration file.
 const PATHS: [&str; 3] = ["audit_log", "dashboard_cert", "dashboard_key"];
 
 /// Reads all keys of a survivor's configuration file.

@@ -27,7 +27,7 @@ pub type Grant = (String, Uid, Right);
 pub struct Comparison {
     pub ours: BTreeSet<Grant>,
     pub theirs: BTreeSet<Grant>,
-    /// Those that both have had.
+    /// The grants that both clusters have had.
     pub shared: BTreeSet<Grant>,
     /// Whether the other cluster has imported from this one. This one then keeps its own changes.
     pub is_merge: bool,

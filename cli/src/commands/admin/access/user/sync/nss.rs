@@ -190,7 +190,7 @@ impl Search<'_> {
         found
     }
 
-    /// Also looks up the cluster's groups, since their last member may have left.
+    /// Looks up the names of the found users' groups, and of the cluster's groups, whose last member may have left.
     fn name_groups(&self, found: &mut Found) {
         let Registry {
             accounts, imported, ..

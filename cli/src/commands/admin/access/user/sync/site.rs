@@ -17,7 +17,7 @@ pub fn grant(user: &User, right: Right) -> Grant {
 /// A directory that has a superuser.
 pub struct Subtree {
     pub right: Right,
-    /// Its path in the other cluster.
+    /// The directory's path in the other cluster.
     pub peer_path: Vec<u8>,
 }
 

@@ -13,7 +13,7 @@ use std::fmt;
 /// An access that a user has lost in the other cluster.
 pub struct Withdrawal {
     pub user: String,
-    /// Such as "the client files".
+    /// A description of the lost access, such as "the client files".
     pub object: String,
     pub change: AccountChange,
 }

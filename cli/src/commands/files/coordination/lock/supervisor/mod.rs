@@ -62,9 +62,9 @@ impl Order {
 /// How a supervised command has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// With this exit code, as a shell would report it.
+    /// The command exited with this code, as a shell would report it.
     Exited(u8),
-    /// It was killed at its deadline.
+    /// The command was killed at its deadline.
     Expired,
     /// The supervisor was killed.
     Vanished,
@@ -74,7 +74,7 @@ pub enum Ending {
 pub struct Supervisor {
     pid: Pid,
     socket: UnixStream,
-    /// The same socket, once the runtime reads it.
+    /// An async handle to `socket`, once the runtime reads it.
     reader: Option<tokio::net::UnixStream>,
     origin: Instant,
     /// Children that this process had before it became `quarry`.

@@ -28,7 +28,7 @@ static SOCKET: AtomicI32 = AtomicI32::new(-1);
 /// A signal that this process has received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Received {
-    /// Its number.
+    /// The signal's number.
     pub number: u8,
     /// Whether the terminal has sent it, to all processes of the group.
     pub is_from_keyboard: bool,
