@@ -38,14 +38,14 @@ const GATHER_TIMEOUT: Duration = Duration::from_secs(3);
 
 type Loaded = Vec<(ChunkRange, Bytes)>;
 
-/// The chunk data of an aligned part of the file. Dropping it cancels its loading.
-struct Unit {
+/// The chunk data of one read-ahead unit, an aligned part of the file. Dropping it cancels its loading.
+struct PrefetchBuffer {
     data: watch::Receiver<Option<Loaded>>,
     _loading: AbortOnDropHandle<()>,
 }
 
-impl Unit {
-    fn start(reader: Arc<Reader>, offset: u64) -> Arc<Unit> {
+impl PrefetchBuffer {
+    fn start(reader: Arc<Reader>, offset: u64) -> Arc<PrefetchBuffer> {
         let (sender, data) = watch::channel(None);
         let ticket = Ticket::next();
         // After a failure, each request reads its own range and gets its own error.
@@ -53,13 +53,13 @@ impl Unit {
             task::spawn(
                 async move { drop(sender.send_replace(load(&reader, offset, ticket).await)) },
             );
-        Arc::new(Unit {
+        Arc::new(PrefetchBuffer {
             data,
             _loading: AbortOnDropHandle::new(loading),
         })
     }
 
-    /// Waits for the unit, and returns the data of `wanted` if it has that.
+    /// Waits until the buffer is loaded, and returns the data of `wanted` if it has that.
     async fn find(&self, wanted: &ChunkRange) -> Option<Bytes> {
         let mut data = self.data.clone();
         let loaded = data.wait_for(Option::is_some).await.ok()?;
@@ -106,11 +106,11 @@ async fn load(reader: &Reader, mut offset: u64, ticket: Ticket) -> Option<Loaded
     )
 }
 
-/// A sequence, and the units that were loaded for it, by number.
+/// A sequence, and the buffers that were loaded for it, by the number of their read-ahead unit.
 struct Stream {
     sequence: Sequence,
     used_at: Instant,
-    units: BTreeMap<u64, Arc<Unit>>,
+    buffers: BTreeMap<u64, Arc<PrefetchBuffer>>,
     loader: Option<Box<Loader>>,
 }
 
@@ -137,11 +137,11 @@ impl ReadAhead {
     pub async fn read(&self, reader: &Arc<Reader>, offset: u64, len: usize) -> Result<Bytes> {
         let range = offset..offset.saturating_add(len as u64);
         if (1..=REQUEST_LEN_MAX).contains(&(range.end - range.start))
-            && let Some(units) = self.advance(reader, &range)
+            && let Some(buffers) = self.advance(reader, &range)
         {
             let asked_at = Instant::now();
-            let found = Box::pin(assemble(reader, &units, range.clone())).await?;
-            self.handle_read(&units[0], &range, found.is_some(), asked_at);
+            let found = Box::pin(assemble(reader, &buffers, range.clone())).await?;
+            self.handle_read(&buffers[0], &range, found.is_some(), asked_at);
             if let Some(bytes) = found {
                 return Ok(bytes);
             }
@@ -149,8 +149,8 @@ impl ReadAhead {
         reader.read_at(offset, len).await
     }
 
-    /// Records a request, starts the units that are due, and returns those of the request if all of them exist.
-    fn advance(&self, reader: &Reader, range: &Range<u64>) -> Option<Vec<Arc<Unit>>> {
+    /// Records a request, starts the buffers that are due, and returns those of the request if all of them exist.
+    fn advance(&self, reader: &Reader, range: &Range<u64>) -> Option<Vec<Arc<PrefetchBuffer>>> {
         let (
             State {
                 streams,
@@ -161,7 +161,7 @@ impl ReadAhead {
         ) = (&mut *lock(&self.0), Instant::now(), units_of(range));
         let known = streams
             .iter()
-            .position(|stream| stream.units.contains_key(&needed.start));
+            .position(|stream| stream.buffers.contains_key(&needed.start));
         let known = known.or_else(|| {
             streams
                 .iter()
@@ -170,7 +170,7 @@ impl ReadAhead {
         let new = || Stream {
             sequence: Sequence::at(range.start),
             used_at: now,
-            units: BTreeMap::new(),
+            buffers: BTreeMap::new(),
             loader: None,
         };
         let stream = known.and_then(|at| streams.remove(at)).unwrap_or_else(new);
@@ -203,22 +203,22 @@ impl ReadAhead {
             let loader = stream.loader.as_ref()?;
             let end = known_end.min(range.end.saturating_add(earned.min(loader.window.limit())));
             let next = stream
-                .units
+                .buffers
                 .last_key_value()
                 .map_or(0, |(last, _)| last + 1);
             for number in next.max(needed.start)..end.div_ceil(UNIT_LEN) {
-                stream.units.insert(
+                stream.buffers.insert(
                     number,
-                    Unit::start(loader.reader.clone(), number * UNIT_LEN),
+                    PrefetchBuffer::start(loader.reader.clone(), number * UNIT_LEN),
                 );
             }
-            // Some units stay for late requests.
+            // Some buffers stay for late requests.
             let kept = range
                 .start
                 .saturating_sub((4 * (range.end - range.start)).min(WINDOW_LEN))
                 / UNIT_LEN;
             while let Some(passed) = stream
-                .units
+                .buffers
                 .first_entry()
                 .filter(|first| *first.key() < kept)
             {
@@ -226,18 +226,24 @@ impl ReadAhead {
             }
         }
         needed
-            .map(|number| stream.units.get(&number).cloned())
+            .map(|number| stream.buffers.get(&number).cloned())
             .collect()
     }
 
-    /// Adjusts the window of the stream that has `unit`. After a miss, it must prove itself again.
-    fn handle_read(&self, unit: &Arc<Unit>, range: &Range<u64>, is_hit: bool, asked_at: Instant) {
+    /// Adjusts the window of the stream that has `buffer`. After a miss, it must prove itself again.
+    fn handle_read(
+        &self,
+        buffer: &Arc<PrefetchBuffer>,
+        range: &Range<u64>,
+        is_hit: bool,
+        asked_at: Instant,
+    ) {
         let now = Instant::now();
         lock(&self.0).streams.retain_mut(|stream| {
             let is_own = stream
-                .units
+                .buffers
                 .get(&(range.start / UNIT_LEN))
-                .is_some_and(|own| Arc::ptr_eq(own, unit));
+                .is_some_and(|own| Arc::ptr_eq(own, buffer));
             if let Some(Loader { reader, window, .. }) =
                 stream.loader.as_deref_mut().filter(|_| is_own)
             {
@@ -254,10 +260,10 @@ impl ReadAhead {
     }
 }
 
-/// Reads a range from its units. `None` if they lack any of its current data.
+/// Reads a range from its buffers. `None` if they lack any of its current data.
 async fn assemble(
     reader: &Reader,
-    units: &[Arc<Unit>],
+    buffers: &[Arc<PrefetchBuffer>],
     range: Range<u64>,
 ) -> Result<Option<Bytes>> {
     let mut at = range.start;
@@ -267,12 +273,12 @@ async fn assemble(
             .locate(at, (range.end - at).min(UNIT_LEN - at % UNIT_LEN))
             .await?
     {
-        let unit = &units[(at / UNIT_LEN - range.start / UNIT_LEN) as usize];
+        let buffer = &buffers[(at / UNIT_LEN - range.start / UNIT_LEN) as usize];
         at += segment.span();
         pieces.push(match segment {
             Segment::Hole(len) => vec![0; len as usize].into(),
             Segment::Inline(bytes) => bytes,
-            Segment::Chunk(wanted) => match unit.find(&wanted).await {
+            Segment::Chunk(wanted) => match buffer.find(&wanted).await {
                 Some(bytes) => bytes,
                 None => return Ok(None),
             },
@@ -297,9 +303,9 @@ async fn evict_idle(state: Weak<Mutex<State>>) {
             return;
         };
         let mut state = lock(&state);
-        let is_awaited = |unit: &Arc<Unit>| Arc::strong_count(unit) > 1;
+        let is_awaited = |buffer: &Arc<PrefetchBuffer>| Arc::strong_count(buffer) > 1;
         state.streams.retain(|stream| {
-            stream.used_at.elapsed() < IDLE_AFTER || stream.units.values().any(is_awaited)
+            stream.used_at.elapsed() < IDLE_AFTER || stream.buffers.values().any(is_awaited)
         });
         state.has_evictor = !state.streams.is_empty();
         if !state.has_evictor {

@@ -52,20 +52,20 @@ enum ReadAhead {
     Here(Loaded),
     Loading(AbortOnDropHandle<Result<Loaded>>),
     /// The only piece that is left, with its offset. Nothing runs beside it, so it needs no task.
-    Last(u64, Unit),
+    Last(u64, PendingLoad),
 }
 
-/// Data that is loaded in one step.
-enum Unit {
+/// A load that has not started yet: one segment, or several that are fetched together.
+enum PendingLoad {
     One(Segment),
     Many(Gather),
 }
 
-impl Unit {
+impl PendingLoad {
     fn load(self, reader: Arc<Reader>, offset: u64) -> BoxFuture<'static, Result<Loaded>> {
         match self {
-            Unit::One(segment) => reader.load(offset, segment),
-            Unit::Many(gather) => reader.load_many(offset, gather),
+            PendingLoad::One(segment) => reader.load(offset, segment),
+            PendingLoad::Many(gather) => reader.load_many(offset, gather),
         }
     }
 }
@@ -122,8 +122,12 @@ impl SequentialReader {
                     }
                     Segment::Chunk(mut range) => {
                         let gather = Gather::consecutive(&window, offset, left, UNIT_LEN);
-                        let (len, fetches, unit) = if let Some(gather) = gather {
-                            (gather.data_len(), gather.fetches(), Unit::Many(gather))
+                        let (len, fetches, pending) = if let Some(gather) = gather {
+                            (
+                                gather.data_len(),
+                                gather.fetches(),
+                                PendingLoad::Many(gather),
+                            )
                         } else {
                             let map = self.reader.context.shared.data.map.get();
                             let scheme = scheme_of(&map, range.pool);
@@ -132,12 +136,16 @@ impl SequentialReader {
                             let is_long = self.rest.end.min(window.size).saturating_sub(self.start)
                                 >= LONG_LEN_MIN;
                             range.ticket = is_long.then(Ticket::next);
-                            (u64::from(range.len), 1, Unit::One(Segment::Chunk(range)))
+                            (
+                                u64::from(range.len),
+                                1,
+                                PendingLoad::One(Segment::Chunk(range)),
+                            )
                         };
                         let in_flight = if len == left && self.in_flight.is_empty() {
-                            ReadAhead::Last(offset, unit)
+                            ReadAhead::Last(offset, pending)
                         } else {
-                            let load = task::spawn(unit.load(self.reader.clone(), offset));
+                            let load = task::spawn(pending.load(self.reader.clone(), offset));
                             ReadAhead::Loading(AbortOnDropHandle::new(load))
                         };
                         (len, len.max(fetches * PIECE_COST_MIN), in_flight)
@@ -168,7 +176,9 @@ impl SequentialReader {
             let asked_at = Instant::now();
             let loaded = match in_flight {
                 ReadAhead::Here(loaded) => loaded,
-                ReadAhead::Last(offset, unit) => unit.load(self.reader.clone(), offset).await?,
+                ReadAhead::Last(offset, pending) => {
+                    pending.load(self.reader.clone(), offset).await?
+                }
                 ReadAhead::Loading(load) => load
                     .await
                     .map_err(|error| Error::bug("a read-ahead task failed").with_source(error))??,

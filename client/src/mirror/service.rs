@@ -51,7 +51,7 @@ pub(super) async fn unregister(client: &Client, dir: InodeId) -> Result<()> {
 }
 
 /// The target of a mirror, as one runner sees it.
-struct Turn<'a> {
+struct TargetHandle<'a> {
     client: &'a Client,
     path: Vec<u8>,
     runner: u64,
@@ -62,7 +62,7 @@ fn runner_of(mirror: &Mirror) -> Option<u64> {
     (!state.is_promoting).then_some(state.runner)
 }
 
-impl Turn<'_> {
+impl TargetHandle<'_> {
     async fn dir(&self) -> Result<Option<InodeId>> {
         let dir = if_found(self.client.directory(&self.path).await);
         dir.map_err(|error| error.context("the target"))
@@ -142,8 +142,8 @@ impl Turn<'_> {
 }
 
 impl Runner {
-    fn turn<'a>(&self, client: &'a Client) -> Turn<'a> {
-        Turn {
+    fn target_handle<'a>(&self, client: &'a Client) -> TargetHandle<'a> {
+        TargetHandle {
             client,
             path: self.settings.target.clone(),
             runner: self.number,
@@ -153,7 +153,7 @@ impl Runner {
     async fn registered_round(
         &mut self,
         source: &Client,
-        turn: &Turn<'_>,
+        handle: &TargetHandle<'_>,
         transfer: &Arc<Transfer>,
         service: Option<u64>,
     ) -> Result<String> {
@@ -164,18 +164,18 @@ impl Runner {
         };
         let round = async {
             for _ in 1..CLAIMS_MAX {
-                match self.catch_up(source, turn.client, transfer).await {
+                match self.catch_up(source, handle.client, transfer).await {
                     Err(error) if error.code == Code::Changed => {}
                     done => return done,
                 }
             }
-            self.catch_up(source, turn.client, transfer).await
+            self.catch_up(source, handle.client, transfer).await
         };
         let name = tokio::select! {
             name = round => name?,
-            never = turn.keep_alive(own) => match never {},
+            never = handle.keep_alive(own) => match never {},
         };
-        turn.register(own).await?;
+        handle.register(own).await?;
         Ok(name)
     }
 
@@ -191,20 +191,20 @@ impl Runner {
         transfer: &'a Arc<Transfer>,
     ) -> BoxFuture<'a, Result<String>> {
         Box::pin(async move {
-            let turn = self.turn(target);
+            let handle = self.target_handle(target);
             loop {
                 if self.has_run {
-                    turn.wait().await?;
+                    handle.wait().await?;
                 }
-                let synced = turn.record().await?.and_then(|old| old.synced);
+                let synced = handle.record().await?.and_then(|old| old.synced);
                 let own = Some(self.number);
-                let done = self.registered_round(source, &turn, transfer, own).await;
+                let done = self.registered_round(source, &handle, transfer, own).await;
                 let may_be_fenced =
                     |error: &Error| matches!(error.code, Code::Configuration | Code::ReadOnly);
                 let was_taken = |now: Mirror| runner_of(&now) != own || now.synced != synced;
                 if !(self.has_run
                     && done.as_ref().is_err_and(may_be_fenced)
-                    && turn.record().await?.is_some_and(was_taken))
+                    && handle.record().await?.is_some_and(was_taken))
                 {
                     return done;
                 }
@@ -226,9 +226,9 @@ impl Runner {
         max_lag: Option<Duration>,
     ) -> BoxFuture<'a, Result<String>> {
         Box::pin(async move {
-            let turn = self.turn(target);
-            let before = turn.record().await?;
-            let registered = match turn.dir().await? {
+            let handle = self.target_handle(target);
+            let before = handle.record().await?;
+            let registered = match handle.dir().await? {
                 Some(dir) => registration(target, dir).await?.entries.remove(&()),
                 None => None,
             };
@@ -242,13 +242,15 @@ impl Runner {
             };
             self.settings.keep = keep.unwrap_or(usual.0);
             self.settings.max_lag = max_lag.unwrap_or(usual.1);
-            let name = self.registered_round(source, &turn, transfer, None).await?;
+            let name = self
+                .registered_round(source, &handle, transfer, None)
+                .await?;
             if let Some(previous) = before
                 .as_ref()
                 .and_then(runner_of)
                 .filter(|one| *one != NO_RUNNER)
             {
-                turn.pass(self.number, previous).await?;
+                handle.pass(self.number, previous).await?;
             }
             Ok(name)
         })
@@ -258,10 +260,10 @@ impl Runner {
     #[inline(never)]
     pub fn record_outage<'a>(&'a self, target: &'a Client, is_final: bool) -> BoxFuture<'a, ()> {
         let recorded = async move {
-            let turn = self.turn(target);
+            let handle = self.target_handle(target);
             let max_lag = self.settings.max_lag;
-            match turn.record().await? {
-                Some(_) if self.has_run && is_final => turn.pass(self.number, NO_RUNNER).await,
+            match handle.record().await? {
+                Some(_) if self.has_run && is_final => handle.pass(self.number, NO_RUNNER).await,
                 Some(old) if old.max_lag > max_lag && old.peer.path == self.settings.source => {
                     let lower =
                         |old: Option<Mirror>, _| Ok(old.map(|old| Mirror { max_lag, ..old }));

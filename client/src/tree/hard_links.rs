@@ -18,7 +18,7 @@ impl<K, V> Default for HardLinks<K, V> {
 }
 
 /// The action for one name of a file.
-pub(crate) enum Turn<V> {
+pub(crate) enum LinkAction<V> {
     /// Link to this copy.
     Link(V),
     /// Copy the file and store the copy in the guard. Other names wait until it is dropped; if it is still empty, the
@@ -27,16 +27,16 @@ pub(crate) enum Turn<V> {
 }
 
 impl<K: Hash + Eq, V: Clone> HardLinks<K, V> {
-    /// Waits until no other name of the file is being copied.
-    pub(crate) async fn turn(&self, key: K) -> Turn<V> {
+    /// Waits until no other name of the file is being copied, and returns the action for this name.
+    pub(crate) async fn action_for(&self, key: K) -> LinkAction<V> {
         let slot = {
             let mut slots = lock(&self.0);
             slots.entry(key).or_default().clone()
         };
         let guard = slot.lock_owned().await;
         match guard.as_ref().cloned() {
-            Some(copy) => Turn::Link(copy),
-            None => Turn::Copy(guard),
+            Some(copy) => LinkAction::Link(copy),
+            None => LinkAction::Copy(guard),
         }
     }
 }

@@ -22,7 +22,7 @@ pub use upload::{put_file, put_stream, put_tree};
 
 pub(crate) use copy::{copy_entry, restore_file, restore_tree};
 pub(crate) use download::download_entry;
-pub(crate) use hard_links::{HardLinks, Turn};
+pub(crate) use hard_links::{HardLinks, LinkAction};
 pub(crate) use local::LocalFile;
 pub(crate) use local::temporary::is_unfinished;
 pub(crate) use naming::reopen_directory;

@@ -6,7 +6,7 @@ use crate::client::namespace::dir::Content;
 use crate::client::namespace::{if_found, shown};
 use crate::file::progress::Progress;
 use crate::tree::local::Mismatch;
-use crate::tree::{TransferEvent, Turn, path_of};
+use crate::tree::{LinkAction, TransferEvent, path_of};
 use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
@@ -41,9 +41,9 @@ impl Replay {
             _ if entry.attr.links <= 1 => return self.copy(entry, there).await.map(drop),
             _ => {}
         }
-        match self.links.turn((inode, shard)).await {
-            Turn::Link(first) => self.link(first, entry, there).await,
-            Turn::Copy(mut first) => {
+        match self.links.action_for((inode, shard)).await {
+            LinkAction::Link(first) => self.link(first, entry, there).await,
+            LinkAction::Copy(mut first) => {
                 if let Some(arrivals) = &self.arrivals
                     && let Some(copy) = Box::pin(arrivals.counterpart(inode, shard)).await?
                 {

@@ -44,13 +44,13 @@ pub(super) enum Failure {
 }
 
 /// The right to use or open one connection, within the limits for the dataserver and for the client.
-pub(super) type Turn = [OwnedSemaphorePermit; 2];
+pub(super) type ConnectionPermit = [OwnedSemaphorePermit; 2];
 
 /// The TCP state of one dataserver.
 pub(super) struct Link {
     pub peer: net::Peer,
     received: Arc<AtomicU64>,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     opening: Arc<Semaphore>,
     pause: Mutex<Pause>,
 }
@@ -87,7 +87,7 @@ impl Link {
         Link {
             peer,
             received: Arc::default(),
-            turns: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+            permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
             opening: Arc::new(Semaphore::new(OPENING_MAX)),
             pause: Mutex::default(),
         }
@@ -106,20 +106,21 @@ impl Link {
         self.peer.connection.revision() >= Revision::V2
     }
 
-    /// Takes a turn, unless TCP is unsupported, paused, at a limit, or the server is distant. `all` limits the whole client.
-    pub fn try_turn(&self, all: &Arc<Semaphore>) -> Option<Turn> {
+    /// Takes a connection permit, unless TCP is unsupported, paused or at a limit, or the server is distant. `all` limits
+    /// the whole client.
+    pub fn try_permit(&self, all: &Arc<Semaphore>) -> Option<ConnectionPermit> {
         let is_distant = self.peer.connection.stats().path.min_rtt >= DISTANT;
         if !self.supports_tcp() || is_distant || self.pause().is_active(Instant::now()) {
             return None;
         }
-        let take = |turns: &Arc<Semaphore>| Arc::clone(turns).try_acquire_owned().ok();
-        Some([take(&self.turns)?, take(all)?])
+        let take = |permits: &Arc<Semaphore>| Arc::clone(permits).try_acquire_owned().ok();
+        Some([take(&self.permits)?, take(all)?])
     }
 
-    /// Waits for a turn, also during a pause.
-    pub async fn turn(&self, all: &Arc<Semaphore>) -> Result<Turn> {
+    /// Waits for a connection permit, also during a pause.
+    pub async fn acquire_permit(&self, all: &Arc<Semaphore>) -> Result<ConnectionPermit> {
         let closed = |_| Error::bug("the semaphore of the TCP connections was closed");
-        let own = Arc::clone(&self.turns).acquire_owned().await;
+        let own = Arc::clone(&self.permits).acquire_owned().await;
         let shared = Arc::clone(all).acquire_owned().await;
         Ok([own.map_err(closed)?, shared.map_err(closed)?])
     }

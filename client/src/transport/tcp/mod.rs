@@ -116,10 +116,10 @@ impl Reads {
     /// Takes an idle connection. If there is none, opens one for a later read.
     fn idle_or_later(&self, peer: &net::Peer) -> Option<TcpRead> {
         let link = self.link(peer);
-        let turn = link.try_turn(&self.busy)?;
+        let permit = link.try_permit(&self.busy)?;
         if let Some(connection) = self.pool.take(&link) {
             let pool = Arc::clone(&self.pool);
-            return Some(TcpRead::new(link, pool, connection, turn, true));
+            return Some(TcpRead::new(link, pool, connection, permit, true));
         }
         let opening = link.try_opening()?;
         let pool = Arc::downgrade(&self.pool);
@@ -130,7 +130,7 @@ impl Reads {
                 (Ok(_), None) => {}
                 (Err(error), _) => link.handle_failure(&error),
             }
-            drop((turn, opening));
+            drop((permit, opening));
         });
         None
     }
@@ -138,13 +138,13 @@ impl Reads {
     /// Takes an idle connection, or waits for a new one.
     async fn idle_or_new(&self, peer: &net::Peer) -> Result<TcpRead> {
         let link = self.link(peer);
-        let turn = link.turn(&self.busy).await?;
+        let permit = link.acquire_permit(&self.busy).await?;
         let connection = match self.pool.take(&link) {
             Some(connection) => connection,
             None => Box::pin(link.connect(&self.endpoint.identity())).await?,
         };
         let pool = Arc::clone(&self.pool);
-        Ok(TcpRead::new(link, pool, connection, turn, false))
+        Ok(TcpRead::new(link, pool, connection, permit, false))
     }
 
     /// Returns the state for the current QUIC connection to a dataserver.

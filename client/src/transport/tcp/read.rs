@@ -1,6 +1,6 @@
 //! One read on a TCP connection, which continues over QUIC if the connection fails.
 
-use super::link::{Failure, Link, Turn};
+use super::link::{ConnectionPermit, Failure, Link};
 use super::pool::Pool;
 use crate::transport::quic::read_over_quic;
 use crate::transport::{DataFrame, FrameSource, Pending, ReadStream};
@@ -22,7 +22,7 @@ pub(super) struct TcpRead {
     link: Arc<Link>,
     pool: Arc<Pool>,
     /// `None` once the read has ended on TCP.
-    connection: Option<(TcpReceiver, Turn)>,
+    connection: Option<(TcpReceiver, ConnectionPermit)>,
     may_fall_back: bool,
 }
 
@@ -31,13 +31,13 @@ impl TcpRead {
         link: Arc<Link>,
         pool: Arc<Pool>,
         connection: TcpReceiver,
-        turn: Turn,
+        permit: ConnectionPermit,
         may_fall_back: bool,
     ) -> TcpRead {
         TcpRead {
             link,
             pool,
-            connection: Some((connection, turn)),
+            connection: Some((connection, permit)),
             may_fall_back,
         }
     }
@@ -72,7 +72,7 @@ impl TcpRead {
 
     /// Returns the connection to the pool.
     fn release(&mut self) {
-        if let Some((connection, _turn)) = self.connection.take() {
+        if let Some((connection, _permit)) = self.connection.take() {
             self.pool.put(Arc::clone(&self.link), connection);
         }
     }

@@ -6,7 +6,7 @@ use crate::client::namespace::shown;
 use crate::file::progress::Progress;
 use crate::file::source::{Piece, Source};
 use crate::file::{Reader, SequentialReader};
-use crate::tree::hard_links::{HardLinks, Turn};
+use crate::tree::hard_links::{HardLinks, LinkAction};
 use crate::tree::local::create::check_replaceable;
 use crate::tree::local::names::lstat_if_exists;
 use crate::tree::local::{self, Mismatch, Names, NewFile, Saved, Stream};
@@ -60,9 +60,9 @@ impl Downloader<'_> {
         let mut slot = None;
         if let Some(links) = self.links.filter(|_| entry.attr.links > 1) {
             let key = source_of(self.client.view(), entry.attr.inode);
-            match links.turn(key).await {
-                Turn::Link(path) => first = Some(path),
-                Turn::Copy(guard) => slot = Some(guard),
+            match links.action_for(key).await {
+                LinkAction::Link(path) => first = Some(path),
+                LinkAction::Copy(guard) => slot = Some(guard),
             }
         }
         let mut attr = entry.attr.clone();

@@ -5,7 +5,7 @@ use crate::client::Client;
 use crate::client::files::publish::{PublishOptions, is_upload_retryable};
 use crate::context::commit::RETRIES_MAX;
 use crate::file::source::BoxedSource;
-use crate::tree::hard_links::{HardLinks, Turn};
+use crate::tree::hard_links::{HardLinks, LinkAction};
 use crate::tree::local::{LocalFile, Mismatch, Opened};
 use crate::tree::preserve::Change;
 use crate::tree::resume::{REPEATED_LEN_MAX, ResumableUpload, SourceId};
@@ -80,12 +80,12 @@ impl Uploader<'_> {
         transfer.claim(place, &entry.remote, (meta.dev(), meta.ino()))?;
         let mut slot = None;
         if let Some(links) = self.links.filter(|_| meta.nlink() > 1) {
-            match links.turn(key_of(meta)).await {
-                Turn::Copy(guard) => slot = Some(guard),
-                Turn::Link(inode) if inode.shard() != entry.parent.shard() => {
+            match links.action_for(key_of(meta)).await {
+                LinkAction::Copy(guard) => slot = Some(guard),
+                LinkAction::Link(inode) if inode.shard() != entry.parent.shard() => {
                     transfer.warn(to, vec![Mismatch::hard_link()]);
                 }
-                Turn::Link(inode) => {
+                LinkAction::Link(inode) => {
                     Box::pin(transfer.link(client, inode, place)).await?;
                     transfer.copied(&entry.path, to);
                     return Ok(Stored::Linked(inode));
