@@ -51,8 +51,8 @@ impl BlockDigest {
 /// Computes the checksum of all bytes of `source`.
 pub(crate) async fn digest(mut source: Source, kind: BlockChecksumType) -> Result<Vec<u8>> {
     let mut digest = BlockDigest::new(kind);
-    while let Some(unit) = source.next().await? {
-        digest.add(&unit.data);
+    while let Some(buffer) = source.next().await? {
+        digest.add(&buffer.data);
     }
     Ok(digest.finish())
 }
@@ -102,9 +102,10 @@ mod tests {
             ),
             (BlockChecksumType::CompositeCrc, "e23688ae"),
         ] {
-            for unit_len in [512, 1_024, 2_048] {
+            for buffer_len in [512, 1_024, 2_048] {
                 let mut digest = BlockDigest::new(kind);
-                data.chunks(unit_len).for_each(|unit| digest.add(unit));
+                data.chunks(buffer_len)
+                    .for_each(|buffer| digest.add(buffer));
                 let hex: Vec<_> = digest
                     .finish()
                     .iter()

@@ -20,7 +20,7 @@ pub(super) async fn read_block(connection: &mut Connection, op: OpReadBlock) -> 
     let range = offset..op.offset.saturating_add(op.len);
     let mut source = Source::open(connection, &op.header.base_header, range).await?;
     // Only a failure before the response reaches the client with its cause.
-    let mut unit = source.next().await?;
+    let mut buffer = source.next().await?;
     let response = BlockOpResponse {
         read_op_checksum_info: Some(ReadOpChecksumInfo {
             checksum: crcs.to_message(),
@@ -34,11 +34,11 @@ pub(super) async fn read_block(connection: &mut Connection, op: OpReadBlock) -> 
     // A program may well pause between two reads of its stream.
     let timeout = connection.gateway.config.limits.idle_timeout;
     let mut seqno = 0;
-    // One write per unit, so a short read wakes its client once.
+    // One write per buffer, so a short read wakes its client once.
     loop {
-        let mut rest = unit
+        let mut rest = buffer
             .as_ref()
-            .map(|unit| unit.data.clone())
+            .map(|buffer| buffer.data.clone())
             .unwrap_or_default();
         let len = rest.len() as u64;
         while !rest.is_empty() {
@@ -54,11 +54,11 @@ pub(super) async fn read_block(connection: &mut Connection, op: OpReadBlock) -> 
         write_pieces(&mut connection.streams.writer, &pieces, timeout).await?;
         connection.gateway.metrics.read_bytes.add(len);
         pieces.clear();
-        drop((unit, rest));
+        drop((buffer, rest));
         if source.is_finished() {
             break;
         }
-        unit = source.next().await?;
+        buffer = source.next().await?;
     }
     drop(source);
     let _status: ClientReadStatus =

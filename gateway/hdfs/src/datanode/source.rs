@@ -14,25 +14,25 @@ use quarry_common::wire::meta::{Snapshot, View};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The longest unit.
-const UNIT_LEN: usize = 1 << 20;
+/// The maximum length of a [`BudgetedBuffer`].
+const READ_LEN_MAX: usize = 1 << 20;
 
 /// The least read window of the client library, which takes a larger one from its own budget.
 const WINDOW_LEN: usize = quarry_common::net::BUFFER_LEN;
 
 /// Bytes that were read, and the memory that they take.
-pub(crate) struct Unit {
+pub(crate) struct BudgetedBuffer {
     pub data: Bytes,
     _permit: Option<Arc<Permit>>,
 }
 
-impl AsRef<[u8]> for Unit {
+impl AsRef<[u8]> for BudgetedBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
 }
 
-/// Yields a range in units. All but the last are multiples of [`FREE_LEN`], so no checksummed piece spans two.
+/// Yields a range in buffers. All but the last are multiples of [`FREE_LEN`], so no checksummed piece spans two.
 pub(crate) struct Source {
     reader: Arc<Reader>,
     budget: Budget,
@@ -93,8 +93,8 @@ impl Source {
         }
     }
 
-    /// Returns the next unit, or `None` at the end of the range. It is an error if the file ends earlier.
-    pub async fn next(&mut self) -> Result<Option<Unit>> {
+    /// Returns the next buffer, or `None` at the end of the range. It is an error if the file ends earlier.
+    pub async fn next(&mut self) -> Result<Option<BudgetedBuffer>> {
         if self.is_finished() {
             return Ok(None);
         }
@@ -108,11 +108,11 @@ impl Source {
                 Arc::new(permit),
             ));
         }
-        let len = self.next_len(if self.read_ahead.is_some() { UNIT_LEN } else { FREE_LEN });
+        let len = self.next_len(if self.read_ahead.is_some() { READ_LEN_MAX } else { FREE_LEN });
         let (data, _permit) = match &mut self.read_ahead {
             Some((pieces, permit)) => {
                 // Clients ask for the rest of a block even if they want a few bytes.
-                let earned = self.returned.next_multiple_of(UNIT_LEN as u64);
+                let earned = self.returned.next_multiple_of(READ_LEN_MAX as u64);
                 pieces.extend_to(self.rest.end.min(offset + earned));
                 (
                     Box::pin(pieces.next_bytes(len)).await?,
@@ -127,10 +127,10 @@ impl Source {
         }
         self.rest.start += len as u64;
         self.returned += len as u64;
-        Ok(Some(Unit { data, _permit }))
+        Ok(Some(BudgetedBuffer { data, _permit }))
     }
 
-    /// Whether all units have been returned.
+    /// Whether all buffers have been returned.
     pub fn is_finished(&self) -> bool {
         self.rest.is_empty()
     }

@@ -67,19 +67,20 @@ pub(super) async fn download(request: &Request) -> Result<Response> {
     // Only a failure before the response reaches the client with its cause. A later one leaves the body short.
     let first = source.next().await?;
     let rest = futures::stream::try_unfold(source, |mut source| async move {
-        let unit = source
+        let buffer = source
             .next()
             .await
             .map_err(|failure| RemoteError::from(failure).message);
-        unit.inspect_err(|error| tracing::warn!("a download failed: {error}"))
-            .map(|unit| Some((unit?, source)))
+        buffer
+            .inspect_err(|error| tracing::warn!("a download failed: {error}"))
+            .map(|buffer| Some((buffer?, source)))
     });
     let pieces = futures::stream::iter(first.map(Ok))
         .chain(rest)
-        .map_ok(move |unit| {
-            gateway.metrics.read_bytes.add(unit.data.len() as u64);
-            // The unit keeps its share of the budget until it is sent.
-            bytes::Bytes::from_owner(unit)
+        .map_ok(move |buffer| {
+            gateway.metrics.read_bytes.add(buffer.data.len() as u64);
+            // The buffer keeps its share of the budget until it is sent.
+            bytes::Bytes::from_owner(buffer)
         });
     let headers = [
         (CONTENT_TYPE, "application/octet-stream".to_owned()),
