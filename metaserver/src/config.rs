@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn only_sizes_that_were_set_override_the_machine_and_reach_checkpoints() {
+    fn only_sizes_that_were_set_override_the_computer_and_reach_checkpoints() {
         let stored = |config: &MetaserverConfig| {
             let all = BTreeMap::from_iter(config.for_checkpoints());
             ["cache_mib", "write_buffer_mib", "compaction_threads"].map(|key| all.get(key).copied())

@@ -26,7 +26,7 @@ const MEMBERSHIP: &[u8] = b"raft/membership";
 
 /// The state machine. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Machine {
+pub(crate) struct StateMachine {
     shared: Arc<Shared>,
 }
 
@@ -53,7 +53,7 @@ impl StateSize {
     }
 }
 
-impl Machine {
+impl StateMachine {
     /// A state machine over `kv`. If a snapshot is newer than the state, its installation was
     /// interrupted and is completed. Everything that `kv` holds must be flushed, as after opening it.
     pub(crate) fn open(
@@ -64,7 +64,7 @@ impl Machine {
         growth: Arc<Growth>,
         fatal: Fatal,
         open: Open,
-    ) -> Result<Machine> {
+    ) -> Result<StateMachine> {
         let applied = read_applied(kv.as_ref())?;
         if let Some((meta, copy)) = snapshots.current()
             && meta.last_log_id > applied
@@ -83,7 +83,7 @@ impl Machine {
             fatal,
             _open: open,
         };
-        Ok(Machine {
+        Ok(StateMachine {
             shared: Arc::new(shared),
         })
     }
@@ -314,8 +314,8 @@ pub(crate) fn read_membership(kv: &dyn KvRead) -> Result<Membership> {
     Ok(read(kv, MEMBERSHIP)?.unwrap_or_default())
 }
 
-impl RaftStateMachine<Types> for Machine {
-    type SnapshotBuilder = Machine;
+impl RaftStateMachine<Types> for StateMachine {
+    type SnapshotBuilder = StateMachine;
 
     async fn applied_state(
         &mut self,
@@ -342,7 +342,7 @@ impl RaftStateMachine<Types> for Machine {
         })
     }
 
-    async fn get_snapshot_builder(&mut self) -> Machine {
+    async fn get_snapshot_builder(&mut self) -> StateMachine {
         self.clone()
     }
 
@@ -370,7 +370,7 @@ impl RaftStateMachine<Types> for Machine {
     }
 }
 
-impl RaftSnapshotBuilder<Types> for Machine {
+impl RaftSnapshotBuilder<Types> for StateMachine {
     async fn build_snapshot(&mut self) -> Result<openraft::Snapshot<Types>, StorageError> {
         // openraft would stop too, but with its own error message.
         blocking(|| {
@@ -407,12 +407,12 @@ mod tests {
         fn reset(&self) {}
     }
 
-    fn machine(dir: &std::path::Path) -> Machine {
+    fn machine(dir: &std::path::Path) -> StateMachine {
         machine_over(dir, Arc::new(Memory::new()))
     }
 
-    fn machine_over(dir: &std::path::Path, store: Arc<dyn Kv>) -> Machine {
-        Machine::open(
+    fn machine_over(dir: &std::path::Path, store: Arc<dyn Kv>) -> StateMachine {
+        StateMachine::open(
             Arc::new(Recent::new(store)),
             Arc::new(Keeping),
             Snapshots::open(dir).unwrap(),
@@ -438,7 +438,7 @@ mod tests {
         }
     }
 
-    fn apply(machine: &Machine, entry: LogEntry) -> Bytes {
+    fn apply(machine: &StateMachine, entry: LogEntry) -> Bytes {
         machine.shared.apply(&[entry]).unwrap().remove(0)
     }
 

@@ -2,12 +2,12 @@
 
 pub(crate) mod balance;
 mod changes;
+pub(crate) mod computers;
 mod counts;
 pub(crate) mod damage;
 pub(crate) mod faults;
 mod health;
 mod liveness;
-pub(crate) mod machines;
 pub(crate) mod order;
 mod plan;
 pub(crate) mod pools;

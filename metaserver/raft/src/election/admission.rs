@@ -244,11 +244,11 @@ impl Raft {
             return Ok(ours);
         }
         self.check_leader_term(peer, &vote).await?;
-        let mut turn = self.arrivals.begin().await;
+        let mut permit = self.arrivals.begin().await;
         let machine = self.machine()?;
         let copy = machine.receive()?;
         tracing::info!(from = %peer, bytes = arriving.head.len, "receiving a snapshot");
-        turn.receive(arriving, &copy).await?;
+        permit.receive(arriving, &copy).await?;
         let meta: SnapshotMeta = arriving.head.meta.clone();
         // Verify first: once openraft has the snapshot, a bad one would end the process.
         quarry_metaserver_store::blocking(|| machine.check_received(&meta, &copy))?;

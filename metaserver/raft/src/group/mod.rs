@@ -15,7 +15,7 @@ use crate::election::{
     ElectionTimer, Leadership, MembershipCache, Peers, TermRecovery, VoteEligibility,
 };
 use crate::log::Growth;
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 use crate::retention::Retention;
 use crate::transport::transfer::Arrivals;
 use crate::types::{LogId, NodeId, Types, node_id};
@@ -59,7 +59,7 @@ pub struct Raft {
     end_at_start: Option<LogId>,
     stopped: CancellationToken,
     /// `None` after `stop`.
-    machine: Mutex<Option<Machine>>,
+    machine: Mutex<Option<StateMachine>>,
     /// Closes when openraft's tasks have released the log and the state. `None` after `stop`.
     closed: Mutex<Option<mpsc::Receiver<()>>>,
 }
@@ -131,7 +131,7 @@ impl Raft {
     ///
     /// # Errors
     /// `Stopping`.
-    pub(crate) fn machine(&self) -> Result<Machine> {
+    pub(crate) fn machine(&self) -> Result<StateMachine> {
         let machine = lock(&self.machine);
         machine.clone().ok_or_else(stopping)
     }

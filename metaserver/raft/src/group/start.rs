@@ -11,7 +11,7 @@ use crate::election::{
     Rebuild, TermRecovery, VoteEligibility,
 };
 use crate::log::{Flushed, Growth, LogStore, Synced};
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 use crate::recovery::{Roster, check_ends};
 use crate::retention::Retention;
 use crate::snapshot::Snapshots;
@@ -65,7 +65,7 @@ impl Raft {
         let (open, closed) = mpsc::channel(1);
         let (mut log, machine) = blocking(|| {
             let snapshots = Snapshots::open(&options.dir.join("snapshots"))?;
-            let machine = Machine::open(
+            let machine = StateMachine::open(
                 kv,
                 apply,
                 snapshots,
@@ -212,7 +212,7 @@ impl Raft {
 }
 
 /// Checks that the log is complete, finds out whether it may vote, and starts to record its syncs.
-fn check_log(log: &LogStore, machine: &Machine, dir: &Path) -> Result<VoteEligibility> {
+fn check_log(log: &LogStore, machine: &StateMachine, dir: &Path) -> Result<VoteEligibility> {
     let applied = machine.applied()?;
     check_ends((log.purged(), log.last()), applied, machine.snapshot_end())?;
     let synced = Synced::read(dir)?;

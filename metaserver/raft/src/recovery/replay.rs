@@ -2,7 +2,7 @@
 
 use super::check_ends;
 use crate::log::{Growth, LogStore, StoredLog};
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 use crate::snapshot::Snapshots;
 use crate::types::Fatal;
 use quarry_common::ids::{ServerId, ShardId};
@@ -40,7 +40,7 @@ pub fn replay(dir: &Path, kv: Arc<dyn Kv>, apply: Arc<dyn Apply>) -> Result<Repl
     let fatal: Fatal = Arc::new(|_| {});
     let growth = Arc::new(Growth::new(u64::MAX));
     let (open, _) = tokio::sync::mpsc::channel(1);
-    let machine = Machine::open(
+    let machine = StateMachine::open(
         Arc::new(Recent::new(kv)),
         apply,
         Snapshots::open(&dir.join("snapshots"))?,

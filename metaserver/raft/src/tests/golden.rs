@@ -1,7 +1,7 @@
 //! Golden bytes of the Raft metadata in the state and in snapshots. They must never change.
 
 use crate::log::Growth;
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 use crate::snapshot::Snapshots;
 use crate::types::{LogEntry, NodeId};
 use bytes::Bytes;
@@ -49,7 +49,7 @@ fn entry(index: u64, payload: EntryPayload<crate::types::Types>) -> LogEntry {
 async fn raft_metadata_in_the_state_and_in_snapshots_has_its_released_bytes() {
     let dir = tempfile::tempdir().unwrap();
     let kv = Arc::new(Memory::new());
-    let mut machine = Machine::open(
+    let mut machine = StateMachine::open(
         kv.clone(),
         Arc::new(Nothing),
         Snapshots::open(dir.path()).unwrap(),

@@ -7,7 +7,7 @@ mod inspection;
 mod wires;
 
 use crate::log::{Flushed, Growth, LogStore};
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 use crate::snapshot::Snapshots;
 use crate::types::{Fatal, StorageError, Types};
 use crate::{Consensus, Raft, RaftOptions};
@@ -144,8 +144,8 @@ struct Stores {
     on_disk: bool,
 }
 
-impl StoreBuilder<Types, LogStore, Machine, tempfile::TempDir> for Stores {
-    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, Machine), StorageError> {
+impl StoreBuilder<Types, LogStore, StateMachine, tempfile::TempDir> for Stores {
+    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError> {
         let dir = tempfile::tempdir().unwrap();
         let kv: Arc<dyn Kv> = if self.on_disk {
             rocks(&dir.path().join("state"))
@@ -170,7 +170,8 @@ impl StoreBuilder<Types, LogStore, Machine, tempfile::TempDir> for Stores {
         .unwrap();
         let snapshots = Snapshots::open(&dir.path().join("snapshots")).unwrap();
         let apply = Arc::new(Counting::default());
-        let machine = Machine::open(kv, apply, snapshots, flushed, growth, fatal, open).unwrap();
+        let machine =
+            StateMachine::open(kv, apply, snapshots, flushed, growth, fatal, open).unwrap();
         Ok((dir, log, machine))
     }
 }
@@ -505,7 +506,7 @@ async fn a_snapshot_that_was_installed_replaces_the_state_and_its_caches() {
     let open = |name: &str| {
         let kv = rocks(&dir.path().join(name).join("state"));
         let apply = Arc::new(Counting::default());
-        let machine = Machine::open(
+        let machine = StateMachine::open(
             Arc::clone(&kv),
             Arc::clone(&apply) as Arc<dyn Apply>,
             Snapshots::open(&dir.path().join(name).join("snapshots")).unwrap(),
@@ -585,7 +586,7 @@ fn an_interrupted_installation_is_completed_at_the_next_start() {
 
     let empty = Arc::new(Memory::new());
     let flushed = Arc::new(Flushed::default());
-    let machine = Machine::open(
+    let machine = StateMachine::open(
         empty.clone(),
         Arc::new(Counting::default()),
         Snapshots::open(dir.path()).unwrap(),

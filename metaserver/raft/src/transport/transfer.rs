@@ -165,34 +165,34 @@ async fn send_file(writer: &mut BulkWriter, path: &Path, head: FileHead) -> Resu
 pub(crate) struct Arrivals {
     /// The sequence number of the latest transfer.
     latest: watch::Sender<u64>,
-    turn: Mutex<()>,
+    receiving: Mutex<()>,
 }
 
 impl Arrivals {
     /// Aborts the running transfer, if any, and waits until it has ended.
-    pub(crate) async fn begin(&self) -> Turn<'_> {
+    pub(crate) async fn begin(&self) -> ReceivePermit<'_> {
         let mut number = 0;
         self.latest.send_modify(|latest| {
             *latest += 1;
             number = *latest;
         });
-        Turn {
+        ReceivePermit {
             number,
             latest: self.latest.subscribe(),
-            _only: self.turn.lock().await,
+            _only: self.receiving.lock().await,
         }
     }
 }
 
 /// The exclusive right to receive a snapshot.
-pub(crate) struct Turn<'a> {
+pub(crate) struct ReceivePermit<'a> {
     number: u64,
     latest: watch::Receiver<u64>,
     _only: MutexGuard<'a, ()>,
 }
 
-impl Turn<'_> {
-    /// Whether a later snapshot is waiting for this turn to end.
+impl ReceivePermit<'_> {
+    /// Whether a later snapshot is waiting for this permit.
     #[cfg(test)]
     pub(crate) fn is_replaced(&self) -> bool {
         *self.latest.borrow() != self.number

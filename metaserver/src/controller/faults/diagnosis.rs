@@ -42,13 +42,13 @@ type Links = BTreeMap<(ServerId, ServerId), ProbeOutcome>;
 
 /// The simultaneous probes of a few dataservers that send heartbeats.
 #[derive(Debug, Default)]
-pub(crate) struct Examination {
+pub(crate) struct ProbeRound {
     /// Each server's reply with its delay beyond the wait for the disks, or the reason why the leader got none.
     pub servers: BTreeMap<ServerId, Result<(ServerProbe, Duration), String>>,
     pub links: Links,
     /// Whether these are all dataservers that are up.
     pub is_whole_cluster: bool,
-    /// Whether heartbeats or pings show that the machines are short of CPU.
+    /// Whether heartbeats or pings show that the computers are short of CPU.
     pub is_strained: bool,
 }
 
@@ -90,7 +90,7 @@ fn time_of(outcome: &ProbeOutcome) -> Option<Duration> {
     }
 }
 
-impl Examination {
+impl ProbeRound {
     fn replies(&self) -> impl Iterator<Item = (ServerId, &ServerProbe)> {
         self.servers
             .iter()
@@ -216,12 +216,16 @@ impl Examination {
                 };
                 let (mut inbound, outbound) = (all(false), all(true));
                 inbound.extend(self.servers[id].as_ref().err().cloned());
-                let witnesses = inbound.len() + outbound.len();
+                let report_count = inbound.len() + outbound.len();
                 // Without a relay, no pipeline can go around the link between the only two hosts.
                 let is_proven =
-                    inbound.len().max(outbound.len()) >= 2 || (is_last_pair && witnesses >= 2);
-                Some((witnesses, *id, inbound.into_iter().chain(outbound).next()?))
-                    .filter(|_| is_proven)
+                    inbound.len().max(outbound.len()) >= 2 || (is_last_pair && report_count >= 2);
+                Some((
+                    report_count,
+                    *id,
+                    inbound.into_iter().chain(outbound).next()?,
+                ))
+                .filter(|_| is_proven)
             };
             let Some((_, id, cause)) = self.servers.keys().filter_map(case_against).max() else {
                 break;

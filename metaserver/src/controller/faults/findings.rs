@@ -1,6 +1,6 @@
 //! Confirms the diagnoses that repeat, and decides which disks leave write duty.
 
-use super::diagnosis::{Examination, Symptom};
+use super::diagnosis::{ProbeRound, Symptom};
 use quarry_common::ids::{DiskId, ServerId};
 use quarry_common::map::rules::Rules;
 use quarry_common::map::{ClusterMap, Disk, DiskState, Topology};
@@ -8,13 +8,13 @@ use quarry_common::wire::meta::faults::{Component, Fault, FaultKind};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// The interval between examinations of a part, except for the second one of a failure.
+/// The interval between the probe rounds for a part, except for the second one of a failure.
 const AGAIN_AFTER: Duration = Duration::from_secs(2);
 
 /// The same for a part that is known to be slow, whose bandwidth the probes must not take.
 const STILL_SLOW_AFTER: Duration = Duration::from_secs(8);
 
-/// A confirmed finding ends after this many examinations in a row without it.
+/// A confirmed finding ends after this many probe rounds in a row without it.
 const CLEARED_AFTER: u32 = 3;
 
 /// How long a symptom must last. Slowness is less urgent, and noise can imitate it.
@@ -39,14 +39,14 @@ struct Finding {
     passes: u32,
 }
 
-/// The parts that the latest examinations have blamed.
+/// The parts that the latest probe rounds have blamed.
 #[derive(Debug, Default)]
 pub(crate) struct Findings(BTreeMap<(Component, Symptom), Finding>);
 
 impl Findings {
-    /// Records an examination.
-    pub fn handle(&mut self, examination: &Examination, began: Instant, now: Instant) {
-        let Some(diagnosis) = examination.diagnose() else {
+    /// Records a probe round.
+    pub fn handle(&mut self, round: &ProbeRound, began: Instant, now: Instant) {
+        let Some(diagnosis) = round.diagnose() else {
             self.0.retain(|_, finding| finding.is_confirmed);
             return;
         };
@@ -56,7 +56,7 @@ impl Findings {
                 || !part
                     .servers()
                     .iter()
-                    .all(|id| examination.servers.contains_key(id))
+                    .all(|id| round.servers.contains_key(id))
             {
                 return true;
             }
@@ -78,9 +78,8 @@ impl Findings {
                 passes: 0,
             };
             let finding = self.0.entry(*key).or_insert(new);
-            finding.is_singled_out |= examination.has_working_link_beside(*part);
-            finding.is_relayed =
-                matches!(part, Component::Dataserver(id) if examination.is_relayed(*id));
+            finding.is_singled_out |= round.has_working_link_beside(*part);
+            finding.is_relayed = matches!(part, Component::Dataserver(id) if round.is_relayed(*id));
             let confirmed_at = finding.since + confirmed_after(*symptom);
             if began >= confirmed_at && !std::mem::replace(&mut finding.is_confirmed, true) {
                 tracing::warn!(?symptom, "probes blame {part}: {cause}");
@@ -100,7 +99,7 @@ impl Findings {
             .retain(|(part, _), _| part.servers().into_iter().all(&is_up));
     }
 
-    /// The parts to examine again, the longest overdue first.
+    /// The parts that are due for another probe round, the longest overdue first.
     pub(super) fn due(&self, now: Instant) -> Vec<Component> {
         let mut all = Vec::from_iter(self.0.iter().filter(|(_, finding)| finding.due_at <= now));
         all.sort_by_key(|(_, finding)| finding.due_at);

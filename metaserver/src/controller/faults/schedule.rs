@@ -19,11 +19,11 @@ const LINK_EVERY_MIN: Duration = Duration::from_secs(1);
 /// The least interval between the probes of a dataserver that clients cause.
 const HINT_EVERY: Duration = Duration::from_secs(2);
 
-/// The limit on concurrent examinations, and the dataservers in each.
-const EXAMINATIONS_MAX: usize = 4;
-const PANEL_LEN: usize = 4;
+/// The limit on concurrent probe rounds, and on the probe targets of each.
+const ROUNDS_MAX: usize = 4;
+const TARGETS_MAX: usize = 4;
 
-/// The least time between an examination of a server and the next one for this symptom.
+/// The least time between a probe round that includes a server and the next one for this symptom.
 fn pause(symptom: Symptom) -> Duration {
     match symptom {
         Symptom::Fails => Duration::from_millis(400),
@@ -37,28 +37,28 @@ fn pause(symptom: Symptom) -> Duration {
 pub(crate) enum Job {
     Server(ServerId),
     Link(ServerId, ServerId),
-    Examine(Vec<ServerId>),
+    Round(Vec<ServerId>),
 }
 
 #[derive(Debug)]
-struct Turns {
+struct ServerSchedule {
     disks_at: Instant,
     link_at: Instant,
     last_peer: ServerId,
     hint_at: Instant,
-    is_examined: bool,
-    examined_at: Option<Instant>,
-    /// The worst doubt about it or one of its links that waits for an examination.
+    is_in_round: bool,
+    round_ended_at: Option<Instant>,
+    /// The worst doubt about the dataserver or one of its links that waits for a probe round.
     doubt: Option<(Symptom, Component)>,
 }
 
-/// The turns of the dataservers that are up.
+/// When to probe each dataserver that is up.
 #[derive(Debug, Default)]
 pub(crate) struct Schedule {
-    servers: BTreeMap<ServerId, Turns>,
+    servers: BTreeMap<ServerId, ServerSchedule>,
     hinted: Vec<Job>,
-    examinations: usize,
-    last_witness: ServerId,
+    running_rounds: usize,
+    last_target: ServerId,
 }
 
 impl Schedule {
@@ -67,16 +67,16 @@ impl Schedule {
         self.servers.retain(|id, _| up.contains(id));
         for (at, id) in up.iter().enumerate() {
             let first = now + Duration::from_millis(20) * at as u32;
-            let turns = Turns {
+            let server = ServerSchedule {
                 disks_at: first,
                 link_at: first + 2 * LINK_EVERY_MIN,
                 last_peer: *id,
                 hint_at: now,
-                is_examined: false,
-                examined_at: None,
+                is_in_round: false,
+                round_ended_at: None,
                 doubt: None,
             };
-            self.servers.entry(*id).or_insert(turns);
+            self.servers.entry(*id).or_insert(server);
         }
     }
 
@@ -88,12 +88,12 @@ impl Schedule {
     /// Probes the servers and links of a pipeline out of turn.
     pub fn handle_hint(&mut self, pipeline: &[ServerId], now: Instant) {
         for (at, id) in pipeline.iter().enumerate() {
-            if let Some(turns) = self
+            if let Some(server) = self
                 .servers
                 .get_mut(id)
-                .filter(|turns| turns.hint_at <= now)
+                .filter(|server| server.hint_at <= now)
             {
-                (turns.disks_at, turns.hint_at) = (now, now + HINT_EVERY);
+                (server.disks_at, server.hint_at) = (now, now + HINT_EVERY);
                 self.hinted.extend(
                     pipeline
                         .get(at + 1)
@@ -104,20 +104,20 @@ impl Schedule {
         }
     }
 
-    /// Asks for an examination.
+    /// Asks for a probe round.
     pub fn handle_doubt(&mut self, part: Component, symptom: Symptom) {
-        if let Some(turns) = self.servers.get_mut(&part.servers()[0]) {
-            turns.doubt = turns.doubt.max(Some((symptom, part)));
+        if let Some(server) = self.servers.get_mut(&part.servers()[0]) {
+            server.doubt = server.doubt.max(Some((symptom, part)));
         }
     }
 
-    /// Records the end of a [`Job::Examine`].
-    pub fn handle_examined(&mut self, panel: &[ServerId], now: Instant) {
-        self.examinations -= 1;
-        for id in panel {
-            self.servers
-                .entry(*id)
-                .and_modify(|turns| (turns.is_examined, turns.examined_at) = (false, Some(now)));
+    /// Records the end of a [`Job::Round`].
+    pub fn handle_round_end(&mut self, targets: &[ServerId], now: Instant) {
+        self.running_rounds -= 1;
+        for id in targets {
+            self.servers.entry(*id).and_modify(|server| {
+                (server.is_in_round, server.round_ended_at) = (false, Some(now))
+            });
         }
     }
 
@@ -136,14 +136,14 @@ impl Schedule {
         let peers = self
             .servers
             .iter()
-            .map(|(id, turns)| self.after(turns.last_peer).find(|peer| peer != id));
-        for (peer, (id, turns)) in Vec::from_iter(peers).into_iter().zip(&mut self.servers) {
-            if turns.disks_at <= now {
-                turns.disks_at = now + DISKS_EVERY;
+            .map(|(id, server)| self.after(server.last_peer).find(|peer| peer != id));
+        for (peer, (id, server)) in Vec::from_iter(peers).into_iter().zip(&mut self.servers) {
+            if server.disks_at <= now {
+                server.disks_at = now + DISKS_EVERY;
                 jobs.push(Job::Server(*id));
             }
-            if let Some(peer) = peer.filter(|_| turns.link_at <= now) {
-                (turns.link_at, turns.last_peer) = (now + link_every, peer);
+            if let Some(peer) = peer.filter(|_| server.link_at <= now) {
+                (server.link_at, server.last_peer) = (now + link_every, peer);
                 jobs.push(Job::Link(*id, peer));
             }
         }
@@ -152,7 +152,7 @@ impl Schedule {
                 .iter()
                 .all(|id| self.servers.contains_key(id) && !findings.suspects(*id))
         };
-        let doubts = self.servers.values().filter_map(|turns| turns.doubt);
+        let doubts = self.servers.values().filter_map(|server| server.doubt);
         let (mut wanted, settled): (Vec<_>, Vec<_>) = doubts.partition(|(_, part)| is_open(*part));
         settled
             .into_iter()
@@ -167,15 +167,18 @@ impl Schedule {
         wanted.sort_by_key(|(symptom, _)| std::cmp::Reverse(*symptom));
         for (symptom, part) in wanted {
             let is_ready = |id: &ServerId| {
-                self.servers.get(id).is_some_and(|turns| {
-                    !turns.is_examined
-                        && turns
-                            .examined_at
+                self.servers.get(id).is_some_and(|server| {
+                    !server.is_in_round
+                        && server
+                            .round_ended_at
                             .is_none_or(|at| now >= at + pause(symptom))
                 })
             };
-            if self.examinations < EXAMINATIONS_MAX && part.servers().iter().all(is_ready) {
-                jobs.extend(self.convene(topology, findings, part).map(Job::Examine));
+            if self.running_rounds < ROUNDS_MAX && part.servers().iter().all(is_ready) {
+                jobs.extend(
+                    self.choose_targets(topology, findings, part)
+                        .map(Job::Round),
+                );
             }
         }
         jobs
@@ -183,39 +186,41 @@ impl Schedule {
 
     fn drop_doubts(&mut self, among: &[ServerId]) {
         for id in among {
-            if let Some(turns) = self.servers.get_mut(id) {
-                turns
+            if let Some(server) = self.servers.get_mut(id) {
+                server
                     .doubt
                     .take_if(|(_, part)| part.servers().iter().all(|id| among.contains(id)));
             }
         }
     }
 
-    /// Adds witnesses from other hosts to the servers of `part`. `None` while too many of them are being examined.
-    fn convene(
+    /// Chooses the probe targets: the servers of `part`, and one on each of a few other hosts, the reporting hosts.
+    /// `None` while too many of them are in a probe round.
+    fn choose_targets(
         &mut self,
         topology: &Topology,
         findings: &Findings,
         part: Component,
     ) -> Option<Vec<ServerId>> {
         let host = |id: &ServerId| topology.servers.get(id).map(|server| &server.host);
-        let mut panel = part.servers();
-        let mut others = Vec::from_iter(self.after(self.last_witness));
-        others.sort_by_key(|id| (self.servers[id].is_examined, findings.suspects(*id)));
+        let mut targets = part.servers();
+        let mut others = Vec::from_iter(self.after(self.last_target));
+        others.sort_by_key(|id| (self.servers[id].is_in_round, findings.suspects(*id)));
         for id in others {
-            if panel.len() < PANEL_LEN && panel.iter().all(|member| host(member) != host(&id)) {
-                panel.push(id);
+            if targets.len() < TARGETS_MAX && targets.iter().all(|member| host(member) != host(&id))
+            {
+                targets.push(id);
             }
         }
-        if panel.iter().any(|id| self.servers[id].is_examined) {
+        if targets.iter().any(|id| self.servers[id].is_in_round) {
             return None;
         }
-        for id in &panel {
-            self.servers.get_mut(id)?.is_examined = true;
-            self.last_witness = *id;
+        for id in &targets {
+            self.servers.get_mut(id)?.is_in_round = true;
+            self.last_target = *id;
         }
-        self.drop_doubts(&panel);
-        self.examinations += 1;
-        Some(panel)
+        self.drop_doubts(&targets);
+        self.running_rounds += 1;
+        Some(targets)
     }
 }

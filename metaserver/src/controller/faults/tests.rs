@@ -71,24 +71,24 @@ impl Model {
                 Component::Link(from, to),
                 symptom_of_link(&(self.link)(from.0, to.0)),
             ),
-            Job::Examine(ref panel) => {
-                let mut results = Examination {
-                    is_whole_cluster: panel.len() == self.map.topology.servers.len(),
-                    ..Examination::default()
+            Job::Round(ref targets) => {
+                let mut results = ProbeRound {
+                    is_whole_cluster: targets.len() == self.map.topology.servers.len(),
+                    ..ProbeRound::default()
                 };
-                for &from in panel {
+                for &from in targets {
                     results
                         .servers
                         .insert(from, Ok((self.probe(from), self.delay)));
                     results.links.extend(
-                        panel
+                        targets
                             .iter()
                             .filter(|to| **to != from)
                             .map(|to| ((from, *to), (self.link)(from.0, to.0))),
                     );
                 }
                 self.findings.handle(&results, self.now, self.now);
-                return self.schedule.handle_examined(panel, self.now);
+                return self.schedule.handle_round_end(targets, self.now);
             }
         };
         if let Some(symptom) = symptom {
@@ -239,23 +239,23 @@ fn among_500_hosts_the_cost_is_flat_and_a_fault_is_named_within_a_minute() {
 }
 
 #[test]
-fn complaints_count_while_they_are_repeated_and_only_admins_see_the_machines() {
-    let (mut complaints, start) = (Complaints::default(), Instant::now());
+fn failure_reports_count_while_they_are_repeated_and_only_admins_see_the_addresses() {
+    let (mut failure_reports, start) = (FailureReports::default(), Instant::now());
     let at = |seconds| start + Duration::from_secs(seconds);
-    let mut kinds_after = |machine: &str, seconds| {
-        complaints.retain(|_| true, at(seconds));
-        complaints.add(
-            Complaint::Dataserver(ServerId(1)),
-            machine.to_owned(),
+    let mut kinds_after = |reporter: &str, seconds| {
+        failure_reports.retain(|_| true, at(seconds));
+        failure_reports.add(
+            FailureReport::Dataserver(ServerId(1)),
+            reporter.to_owned(),
             at(seconds),
         );
         assert!(
-            complaints
+            failure_reports
                 .faults(false)
                 .iter()
                 .all(|fault| !fault.text.contains("web-"))
         );
-        Vec::from_iter(complaints.faults(true).iter().map(|fault| fault.kind))
+        Vec::from_iter(failure_reports.faults(true).iter().map(|fault| fault.kind))
     };
     assert_eq!(kinds_after("web-1", 0), []);
     assert_eq!(kinds_after("web-1", 5), [FaultKind::ClientLink]);

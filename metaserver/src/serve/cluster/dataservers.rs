@@ -2,7 +2,7 @@
 
 use super::ClusterService;
 use super::group_commit::GroupCommit;
-use crate::controller::machines::kept_label;
+use crate::controller::computers::kept_label;
 use crate::serve::requests::caller::Peer;
 use crate::serve::shards::copies::if_silent;
 use crate::serve::workers::admission::generation;

@@ -35,13 +35,13 @@ async fn catches_up_with_one_snapshot(with: fn(RaftOptions) -> RaftOptions) -> b
     group.wires.cut_off(NEW);
     group.start(NEW, told_of).await.unwrap();
     let new = group.raft(NEW);
-    let turn = new.arrivals.begin().await;
+    let permit = new.arrivals.begin().await;
     group.wires.heal(NEW);
-    group.until(|| turn.is_replaced()).await;
+    group.until(|| permit.is_replaced()).await;
     for _ in 0..3 {
         write_and_snapshot(&leader, "meanwhile").await;
     }
-    drop(turn);
+    drop(permit);
     group.wait_for(NEW, "meanwhile", 210).await;
     let installed = new.machine().unwrap().snapshot_end().map(|last| last.index);
     // The log is not kept for ever.

@@ -1,6 +1,6 @@
 //! The followers' reports of what the leader cannot see: their links to each other, and peers that cannot reach it.
 
-use crate::controller::faults::Complaint;
+use crate::controller::faults::FailureReport;
 use crate::serve::ShardService;
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
@@ -127,7 +127,7 @@ impl ClusterService {
         let map = self.map();
         let now = Instant::now();
         self.faults()
-            .machines
+            .computers
             .metaservers
             .insert(follower, report.machine);
         let is_heard = |id: &&ServerId| self.health().silence(**id, now) < STRANDED_AFTER;
@@ -162,18 +162,20 @@ impl ClusterService {
     /// Records the broken links between metaservers. `unheard` are the voters that do not answer `follower`.
     async fn check_links(&self, follower: ServerId, unheard: &[ServerId]) -> Result<()> {
         let silent = self.silent_voters().await?;
-        let complain = |complaint| {
-            (self.faults().complaints).add(complaint, String::new(), Instant::now());
+        let add_report = |report| {
+            (self.faults().failure_reports).add(report, String::new(), Instant::now());
         };
         for other in unheard.iter().filter(|id| !silent.contains(id)) {
-            complain(Complaint::Metaserver(follower, *other));
+            add_report(FailureReport::Metaserver(follower, *other));
         }
         let members = self.consensus.members().into_iter();
         for member in members.filter(|member| silent.contains(&member.id)) {
             let name = PeerName::metaserver(self.identity.name().cluster, member.id);
             // A failure or a suspicion starts the search for a relay, whose result the next report finds.
             match self.dial.get(&name, &member.address).await {
-                Ok(peer) if peer.connection.is_relayed() => complain(Complaint::CutOff(member.id)),
+                Ok(peer) if peer.connection.is_relayed() => {
+                    add_report(FailureReport::CutOff(member.id))
+                }
                 Ok(peer) => peer.connection.suspect(),
                 Err(_) => {}
             }

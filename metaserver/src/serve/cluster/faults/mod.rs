@@ -9,8 +9,8 @@ pub(crate) use followers::report_as_follower;
 pub(super) use prober::probe;
 
 use super::ClusterService;
-use crate::controller::faults::{Complaint, Complaints, Findings, Schedule, Symptom};
-use crate::controller::machines::Machines;
+use crate::controller::computers::Computers;
+use crate::controller::faults::{FailureReport, FailureReports, Findings, Schedule, Symptom};
 use crate::serve::requests::caller::Peer;
 use quarry_common::Result;
 use quarry_common::identity::Role;
@@ -31,8 +31,8 @@ const SETTLED_AFTER: Duration = Duration::from_secs(12);
 pub(super) struct FaultState {
     schedule: Schedule,
     findings: Findings,
-    complaints: Complaints,
-    machines: Machines,
+    failure_reports: FailureReports,
+    computers: Computers,
     /// The followers whose latest probe from a new port has failed.
     closed_to: Vec<(ServerId, Instant)>,
 }
@@ -66,18 +66,20 @@ impl ClusterService {
         }
     }
 
-    /// Clears the probe results and complaints of a dataserver that has restarted.
+    /// Clears the probe results and failure reports of a dataserver that has restarted.
     pub(super) fn forget_faults(&self, server: ServerId) {
         let map = self.map();
         let mut faults = self.faults();
         faults.schedule.forget(server);
-        faults.machines.retain(&map.topology, |id| id != server);
+        faults.computers.retain(&map.topology, |id| id != server);
         faults.findings.retain(|id| id != server);
-        faults.complaints.retain(|id| id != server, Instant::now());
+        faults
+            .failure_reports
+            .retain(|id| id != server, Instant::now());
         self.evict_disks(&mut faults);
     }
 
-    /// Has a dataserver examined that a client of any release could not reach.
+    /// Requests a probe round for a dataserver that a client of any release could not reach.
     pub(super) fn doubt_server(&self, server: ServerId) {
         self.faults()
             .schedule
@@ -90,19 +92,19 @@ impl ClusterService {
         let Some(own) = own.ok().filter(|_| self.consensus.is_leader()) else {
             return;
         };
-        let (complaint, reporter) = match peer.name.role {
+        let (report, reporter) = match peer.name.role {
             Role::Metaserver | Role::Dataserver => (
-                Complaint::ServerRelayed(own),
+                FailureReport::ServerRelayed(own),
                 format!("{} {}", peer.name.role, peer.name.id()),
             ),
             Role::User | Role::Join => (
-                Complaint::ClientRelayed(own),
+                FailureReport::ClientRelayed(own),
                 peer.connection.remote_address().ip().to_string(),
             ),
         };
         self.faults()
-            .complaints
-            .add(complaint, reporter, Instant::now());
+            .failure_reports
+            .add(report, reporter, Instant::now());
     }
 
     fn handle_trouble(&self, peer: &Peer, trouble: Trouble, disks: &[DiskId]) {
@@ -114,9 +116,9 @@ impl ClusterService {
             .filter_map(|disk| Some(map.topology.disks.get(disk)?.server))
             .collect();
         faults.schedule.handle_hint(&servers, now);
-        let complaint = match (trouble, servers.last()) {
-            (Trouble::Unreachable, Some(server)) => Complaint::Dataserver(*server),
-            (Trouble::KeepsFailing, Some(server)) => Complaint::WritesFail(*server),
+        let report = match (trouble, servers.last()) {
+            (Trouble::Unreachable, Some(server)) => FailureReport::Dataserver(*server),
+            (Trouble::KeepsFailing, Some(server)) => FailureReport::WritesFail(*server),
             _ => return,
         };
         let is_strained = self.health().is_strained(now);
@@ -125,8 +127,8 @@ impl ClusterService {
                 .iter()
                 .all(|disk| self.health().up_for(*disk, now) >= SETTLED_AFTER)
         {
-            faults.complaints.add(
-                complaint,
+            faults.failure_reports.add(
+                report,
                 peer.connection.remote_address().ip().to_string(),
                 now,
             );
@@ -139,8 +141,8 @@ impl ClusterService {
         let is_admin = self.check_admin(peer).is_ok();
         let faults = self.faults();
         let mut all = faults.findings.faults(&map.topology);
-        all.extend(faults.complaints.faults(is_admin));
-        all.extend(faults.machines.faults(&map.topology, &shards));
+        all.extend(faults.failure_reports.faults(is_admin));
+        all.extend(faults.computers.faults(&map.topology, &shards));
         all.sort_by_key(|fault| fault.kind);
         all.truncate(LISTED_MAX);
         Ok(all)

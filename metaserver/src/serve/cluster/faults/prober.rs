@@ -2,7 +2,7 @@
 
 use super::FaultState;
 use crate::controller::DiskLiveness;
-use crate::controller::faults::{Examination, Job, Symptom, symptom_of_link, symptom_of_server};
+use crate::controller::faults::{Job, ProbeRound, Symptom, symptom_of_link, symptom_of_server};
 use crate::serve::cluster::ClusterService;
 use crate::shards::link::join_all;
 use quarry_common::computer::ComputerId;
@@ -36,7 +36,7 @@ pub(in crate::serve::cluster) async fn probe(service: ClusterService) {
         .name()
         .server_id()
         .map(|id| (id, ComputerId::current()));
-    service.faults().machines.metaservers.extend(own);
+    service.faults().computers.metaservers.extend(own);
     let probing = async {
         let mut jobs = JoinSet::new();
         loop {
@@ -61,9 +61,11 @@ impl ClusterService {
         let up = self.health().servers_up(&map, now);
         faults.schedule.set_servers(&up, now);
         faults.findings.retain(|id| up.contains(&id));
-        faults.machines.retain(&map.topology, |id| up.contains(&id));
         faults
-            .complaints
+            .computers
+            .retain(&map.topology, |id| up.contains(&id));
+        faults
+            .failure_reports
             .retain(|id| up.contains(&id) && !faults.findings.suspects(id), now);
         self.evict_disks(faults);
         faults.schedule.due(&map.topology, &faults.findings, now)
@@ -80,7 +82,7 @@ impl ClusterService {
 
     async fn correct_labels(&self) -> Result<()> {
         let map = self.map();
-        let labels = self.faults().machines.new_labels(&map.topology);
+        let labels = self.faults().computers.new_labels(&map.topology);
         if !labels.is_empty() && self.offers(Feature::MachineLabels)? {
             tracing::warn!(
                 ?labels,
@@ -104,14 +106,14 @@ impl ClusterService {
                 Component::Link(from, to),
                 symptom_of_link(&self.probe_link(from, to).await),
             ),
-            Job::Examine(panel) => {
+            Job::Round(targets) => {
                 let began = Instant::now();
-                let examination = Box::pin(self.examine_panel(&panel)).await;
-                tracing::debug!(?examination, "examined dataservers");
+                let round = Box::pin(self.run_probe_round(&targets)).await;
+                tracing::debug!(?round, "finished a probe round");
                 let mut faults = self.faults();
                 let now = Instant::now();
-                faults.schedule.handle_examined(&panel, now);
-                faults.findings.handle(&examination, began, now);
+                faults.schedule.handle_round_end(&targets, now);
+                faults.findings.handle(&round, began, now);
                 return self.evict_disks(&mut faults);
             }
         };
@@ -120,14 +122,19 @@ impl ClusterService {
         }
     }
 
-    async fn examine_panel(&self, panel: &[ServerId]) -> Examination {
+    async fn run_probe_round(&self, targets: &[ServerId]) -> ProbeRound {
         let began = Instant::now();
         let mut pairs = Vec::new();
-        for from in panel {
-            pairs.extend(panel.iter().filter(|to| *to != from).map(|to| (*from, *to)));
+        for from in targets {
+            pairs.extend(
+                targets
+                    .iter()
+                    .filter(|to| *to != from)
+                    .map(|to| (*from, *to)),
+            );
         }
         let servers = join_all(Vec::from_iter(
-            panel.iter().map(|id| self.probe_server(*id)),
+            targets.iter().map(|id| self.probe_server(*id)),
         ));
         let links = join_all(Vec::from_iter(
             pairs.iter().map(|(from, to)| self.probe_link(*from, *to)),
@@ -140,17 +147,17 @@ impl ClusterService {
         let map = self.map();
         let health = self.health();
         let now = Instant::now();
-        let replies = panel
+        let replies = targets
             .iter()
             .zip(servers)
             .filter_map(|(id, reply)| Some((*id, reply.map_err(|error| error.text).transpose()?)));
-        Examination {
+        ProbeRound {
             servers: replies
                 .filter(|(id, reply)| reply.is_ok() || health.silence(*id, now) < now - began)
                 .collect(),
             links: pairs.into_iter().zip(links).collect(),
             is_strained: health.is_strained(now),
-            is_whole_cluster: health.servers_up(&map, now).len() == panel.len(),
+            is_whole_cluster: health.servers_up(&map, now).len() == targets.len(),
         }
     }
 
@@ -179,7 +186,7 @@ impl ClusterService {
             .bytes_per_second
             .saturating_add(self.health().copy_rate_to(id));
         self.faults()
-            .machines
+            .computers
             .dataservers
             .insert(id, (probe.machine, probe.host_name.clone()));
         let delay = took.saturating_sub(probe.waited);

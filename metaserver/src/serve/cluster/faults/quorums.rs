@@ -1,6 +1,6 @@
-//! Works out whether the metadata stays available without the machines of some dataservers.
+//! Works out whether the metadata stays available without the computers of some dataservers.
 
-use crate::controller::machines::listed;
+use crate::controller::computers::listed;
 use crate::serve::cluster::ClusterService;
 use quarry_common::Result;
 use quarry_common::ids::ServerId;
@@ -23,7 +23,7 @@ impl ClusterService {
             .collect())
     }
 
-    /// The first quorum that ends without the machines of these dataservers and racks. Those in maintenance count as
+    /// The first quorum that ends without the computers of these dataservers and racks. Those in maintenance count as
     /// down.
     pub(in crate::serve::cluster) async fn quorum_loss(
         &self,
@@ -33,7 +33,7 @@ impl ClusterService {
         let map = self.map();
         let beside = |id: &ServerId| {
             self.faults()
-                .machines
+                .computers
                 .metaservers_beside(&map.topology, *id)
         };
         let named = map
@@ -63,7 +63,7 @@ impl ClusterService {
                 others.iter().partition(|id| absent.contains(id));
             let votes_for = |one: &ServerId| {
                 left.iter()
-                    .filter(|other| !self.faults().complaints.separate(*one, **other))
+                    .filter(|other| !self.faults().failure_reports.separate(*one, **other))
                     .count()
             };
             if lost.is_empty() || left.iter().any(|one| 2 * votes_for(one) > voters.len()) {

@@ -1,4 +1,4 @@
-//! Works out which servers share a machine, for the host labels and for the quorums of the metadata.
+//! Works out which servers share a computer, for the host labels and for the quorums of the metadata.
 
 use quarry_common::computer::ComputerId;
 use quarry_common::ids::ServerId;
@@ -12,7 +12,7 @@ const SEPARATOR: char = '@';
 
 /// The identities of the servers that are running.
 #[derive(Debug, Default)]
-pub(crate) struct Machines {
+pub(crate) struct Computers {
     /// With the host name of each that has no configured label.
     pub dataservers: BTreeMap<ServerId, (ComputerId, Option<String>)>,
     pub metaservers: BTreeMap<ServerId, ComputerId>,
@@ -51,7 +51,7 @@ pub(crate) fn kept_label(topology: &Topology, server: ServerId, name: &str) -> O
     (label.split_once(SEPARATOR)?.0 == name || is_shared()).then(|| label.clone())
 }
 
-impl Machines {
+impl Computers {
     /// Drops the identities of the dataservers that have stopped, and remembers the metaservers beside them.
     pub fn retain(&mut self, topology: &Topology, is_running: impl Fn(ServerId) -> bool) {
         let stopped = self.dataservers.keys().filter(|id| !is_running(**id));
@@ -72,44 +72,44 @@ impl Machines {
         BTreeSet::from_iter(self.ids().map(|id| id.kernel)).len() > 1
     }
 
-    /// Returns the function that maps identities to machines. A cluster on a single kernel is a trial, in which
-    /// containers stand for machines.
-    fn machine(&self) -> impl Fn(ComputerId) -> u64 {
+    /// Returns the function that maps identities to computers. A cluster on a single kernel is a trial, in which
+    /// containers stand for computers.
+    fn computer(&self) -> impl Fn(ComputerId) -> u64 {
         let is_real = self.has_several_kernels();
         move |id| if is_real { id.kernel } else { id.network }
     }
 
     fn count(&self) -> usize {
-        BTreeSet::from_iter(self.ids().map(self.machine())).len()
+        BTreeSet::from_iter(self.ids().map(self.computer())).len()
     }
 
-    /// The dataservers of each machine.
-    fn dataservers_by_machine(&self, topology: &Topology) -> Vec<Vec<ServerId>> {
+    /// The dataservers of each computer.
+    fn dataservers_by_computer(&self, topology: &Topology) -> Vec<Vec<ServerId>> {
         let mut all = BTreeMap::<u64, Vec<ServerId>>::new();
-        let machine = self.machine();
+        let computer = self.computer();
         for (server, (id, _)) in self
             .dataservers
             .iter()
             .filter(|(id, _)| topology.servers.contains_key(id))
         {
-            all.entry(machine(*id)).or_default().push(*server);
+            all.entry(computer(*id)).or_default().push(*server);
         }
         all.into_values().collect()
     }
 
-    /// The changes after which the dataservers without a configured label share one exactly if they share a machine.
+    /// The changes after which the dataservers without a configured label share one exactly if they share a computer.
     pub fn new_labels(&self, topology: &Topology) -> Vec<(ServerId, String)> {
         let label = |id: &ServerId| topology.servers[id].host.as_str();
-        let mut machines = self.dataservers_by_machine(topology);
-        // With fewer machines, a pool would lose positions.
+        let mut computers = self.dataservers_by_computer(topology);
+        // With fewer computers, a pool would lose positions.
         let may_merge = self.has_several_kernels()
             && topology
                 .pools
                 .values()
-                .all(|pool| pool.redundancy.members() <= machines.len());
-        machines.retain(|servers| servers.iter().all(|id| self.dataservers[id].1.is_some()));
-        // A dataserver that is down or has a configured label may be on the same machine as one with its label.
-        let known: BTreeSet<&ServerId> = machines.iter().flatten().collect();
+                .all(|pool| pool.redundancy.members() <= computers.len());
+        computers.retain(|servers| servers.iter().all(|id| self.dataservers[id].1.is_some()));
+        // A dataserver that is down or has a configured label may be on the same computer as one with its label.
+        let known: BTreeSet<&ServerId> = computers.iter().flatten().collect();
         let fixed: BTreeSet<&str> = topology
             .servers
             .keys()
@@ -120,21 +120,21 @@ impl Machines {
             .servers
             .keys()
             .all(|id| self.dataservers.contains_key(id));
-        let mut machines_with = BTreeMap::<&str, usize>::new();
-        for label in machines
+        let mut computers_with = BTreeMap::<&str, usize>::new();
+        for label in computers
             .iter()
             .flat_map(|servers| BTreeSet::from_iter(servers.iter().map(label)))
         {
-            *machines_with.entry(label).or_default() += 1;
+            *computers_with.entry(label).or_default() += 1;
         }
         let mut changes = Vec::new();
-        for servers in machines
+        for servers in computers
             .iter()
             .filter(|_| has_all || self.has_several_kernels())
         {
             let labels: BTreeSet<&str> = servers.iter().map(label).collect();
             let is_wrong = match labels.len() {
-                1 => machines_with[label(&servers[0])] > 1,
+                1 => computers_with[label(&servers[0])] > 1,
                 _ => may_merge,
             };
             if is_wrong
@@ -156,7 +156,7 @@ impl Machines {
         changes
     }
 
-    /// The metaservers on the machine of a dataserver. The addresses decide where an identity is unknown.
+    /// The metaservers on the computer of a dataserver. The addresses decide where an identity is unknown.
     pub fn metaservers_beside(&self, topology: &Topology, dataserver: ServerId) -> Vec<ServerId> {
         let Some(host) = topology
             .servers
@@ -169,11 +169,11 @@ impl Machines {
         if host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()) {
             return Vec::new();
         }
-        let machine = self.machine();
+        let computer = self.computer();
         let last = self.last_beside.get(&dataserver);
         let is_beside =
             |id: &ServerId| match (self.metaservers.get(id), self.dataservers.get(&dataserver)) {
-                (Some(one), Some((other, _))) => machine(*one) == machine(*other),
+                (Some(one), Some((other, _))) => computer(*one) == computer(*other),
                 (_, None) if last.is_some_and(|last| last.contains(id)) => true,
                 _ => host_of(&topology.metaservers[id]) == host,
             };
@@ -185,7 +185,7 @@ impl Machines {
             .collect()
     }
 
-    /// The ways in which the loss of one machine would cost more than it should. `shards` has the voters of each shard.
+    /// The ways in which the loss of one computer would cost more than it should. `shards` has the voters of each shard.
     pub fn faults(&self, topology: &Topology, shards: &[Vec<ServerId>]) -> Vec<Fault> {
         let mut faults = Vec::from_iter(
             shards
@@ -193,7 +193,7 @@ impl Machines {
                 .enumerate()
                 .find_map(|(shard, voters)| self.fragility(shard, voters)),
         );
-        for servers in self.dataservers_by_machine(topology) {
+        for servers in self.dataservers_by_computer(topology) {
             let labels = BTreeSet::from_iter(servers.iter().map(|id| &topology.servers[id].host));
             if labels.len() > 1 && self.has_several_kernels() {
                 let text = format!(
@@ -215,8 +215,8 @@ impl Machines {
             2 => FaultKind::TooFewMachines,
             _ => FaultKind::FragileMetadata,
         };
-        let machine = self.machine();
-        let of = |id: &ServerId| self.metaservers.get(id).copied().map(&machine).ok_or(*id);
+        let computer = self.computer();
+        let of = |id: &ServerId| self.metaservers.get(id).copied().map(&computer).ok_or(*id);
         let beside =
             |one| Vec::from_iter(voters.iter().copied().filter(|other| of(other) == of(one)));
         let lost = voters
@@ -253,31 +253,31 @@ mod tests {
     use crate::controller::counts::tests::cluster;
 
     /// Dataservers by their kernel and host name, each in its own network namespace. `=` marks a configured label.
-    fn site(servers: &[(u64, &str)]) -> (Machines, Topology) {
-        let (mut machines, mut topology) =
-            (Machines::default(), cluster(servers.len() as u32).topology);
+    fn site(servers: &[(u64, &str)]) -> (Computers, Topology) {
+        let (mut computers, mut topology) =
+            (Computers::default(), cluster(servers.len() as u32).topology);
         for ((id, server), &(kernel, name)) in topology.servers.iter_mut().zip(servers) {
             (server.host, server.address) = (name.replace('=', ""), format!("10.0.0.{id}:7420"));
-            let machine = ComputerId {
+            let computer = ComputerId {
                 kernel,
                 network: id.0.into(),
             };
-            machines.dataservers.insert(
+            computers.dataservers.insert(
                 *id,
-                (machine, (server.host == name).then(|| name.to_owned())),
+                (computer, (server.host == name).then(|| name.to_owned())),
             );
         }
-        (machines, topology)
+        (computers, topology)
     }
 
     /// The final labels, and whether the verdict warns of them.
     fn labels(servers: &[(u64, &str)]) -> (String, bool) {
-        let (machines, mut topology) = site(servers);
-        let changes = machines.new_labels(&topology);
+        let (computers, mut topology) = site(servers);
+        let changes = computers.new_labels(&topology);
         for (id, label) in &changes {
             topology.servers.get_mut(id).unwrap().host.clone_from(label);
         }
-        assert_eq!(machines.new_labels(&topology), []);
+        assert_eq!(computers.new_labels(&topology), []);
         for (id, label) in changes {
             assert_eq!(
                 kept_label(&topology, id, servers[id.0 as usize - 1].1),
@@ -290,7 +290,7 @@ mod tests {
                 .values()
                 .map(|server| server.host.replace("10.0.0.", "")),
         );
-        (all.join(" "), !machines.faults(&topology, &[]).is_empty())
+        (all.join(" "), !computers.faults(&topology, &[]).is_empty())
     }
 
     #[test]
@@ -326,32 +326,32 @@ mod tests {
     }
 
     #[test]
-    fn metadata_is_fragile_if_one_machine_has_half_of_the_voters() {
+    fn metadata_is_fragile_if_one_computer_has_half_of_the_voters() {
         for (kernels, is_fragile) in [
             (&[1][..], true),
             (&[1, 2], true),
             (&[1, 1, 2], true),
             (&[1, 2, 3], false),
         ] {
-            let (mut machines, mut topology) = site(&[(1, "a"), (2, "b"), (3, "c")]);
+            let (mut computers, mut topology) = site(&[(1, "a"), (2, "b"), (3, "c")]);
             for (id, &kernel) in (1..).map(ServerId).zip(kernels) {
-                machines
+                computers
                     .metaservers
                     .insert(id, ComputerId { kernel, network: 0 });
                 topology.metaservers.insert(id, format!("pod-{id}:7410"));
             }
             let faults =
-                machines.faults(&topology, &[topology.metaservers.keys().copied().collect()]);
+                computers.faults(&topology, &[topology.metaservers.keys().copied().collect()]);
             assert_eq!(faults.len(), usize::from(is_fragile), "{kernels:?}");
-            let beside = machines.metaservers_beside(&topology, ServerId(1));
+            let beside = computers.metaservers_beside(&topology, ServerId(1));
             assert_eq!(
                 beside.len(),
                 kernels.iter().filter(|kernel| **kernel == 1).count()
             );
-            // The machine reboots, and its metaserver is back first.
-            machines.retain(&topology, |id| id != ServerId(1));
-            machines.metaservers.get_mut(&ServerId(1)).unwrap().kernel = 9;
-            assert_eq!(machines.metaservers_beside(&topology, ServerId(1)), beside);
+            // The computer reboots, and its metaserver is back first.
+            computers.retain(&topology, |id| id != ServerId(1));
+            computers.metaservers.get_mut(&ServerId(1)).unwrap().kernel = 9;
+            assert_eq!(computers.metaservers_beside(&topology, ServerId(1)), beside);
         }
     }
 }
