@@ -33,7 +33,7 @@ pub struct MetaserverConfig {
     /// The `host:port` at which others reach it. Defaults to `listen`, which must then be a specific address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// Its directory: state, log, snapshots.
+    /// The directory for the metaserver's state, log and snapshots.
     pub dir: PathBuf,
     /// The cluster's metaservers. A new metaserver accepts them until it has the state, and any metaserver tries these
     /// addresses for members that do not answer at their recorded ones.
@@ -42,10 +42,10 @@ pub struct MetaserverConfig {
     /// Memory for each shard's block cache, in MiB. At the default size, the shards share one cache.
     #[serde(default = "default_cache_mib")]
     pub cache_mib: u64,
-    /// Memory for each shard's unflushed changes, in MiB. The default follows the machine.
+    /// Memory for each shard's unflushed changes, in MiB. The default follows the computer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub write_buffer_mib: Option<u64>,
-    /// The threads that flush and compact the state of all shards. The default follows the machine.
+    /// The threads that flush and compact the state of all shards. The default follows the computer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compaction_threads: Option<u64>,
     /// Unreferenced data is deleted after this many seconds, so that readers which have located it can finish.
@@ -89,7 +89,7 @@ pub struct MetaserverConfig {
     /// The MiB of short writes per second that a shard accepts into its log. 0 turns staging off.
     #[serde(default = "default_staging_rate_mib")]
     pub staging_rate_mib: u32,
-    /// Memory for tracking the caches of clients, in MiB for all shards. By default it follows the machine's memory.
+    /// Memory for tracking the caches of clients, in MiB for all shards. By default it follows the computer's memory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registrations_mib: Option<u64>,
     /// The commit protocol of the transactions that this server coordinates among three or more shards.
@@ -234,7 +234,7 @@ impl MetaserverConfig {
             Ok(serde_json::Value::Object(own)) => own,
             _ => serde_json::Map::new(),
         };
-        // The machine of a restore may be smaller.
+        // The computer of a restore may be smaller.
         if self.has_default_cache() {
             all.remove("cache_mib");
         }

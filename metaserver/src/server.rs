@@ -139,7 +139,7 @@ struct Setup {
     /// Whether it has run in this process. An empty directory then means lost files, not a new metaserver.
     has_run: bool,
     dashboard: crate::serve::DashboardSlot,
-    /// They stay open while the metaserver restarts within the process.
+    /// The audit logs, which stay open while the metaserver restarts within the process.
     audit: Arc<AuditLogs>,
     /// The block cache that all shards share, unless its size is configured.
     store: Resources,
@@ -363,7 +363,7 @@ mod tests {
         start_with(cluster, dir, 1).await
     }
 
-    /// The same with this many replicas in the seed.
+    /// Starts a metaserver whose seed has this many `replicas`.
     async fn start_with(cluster: u8, dir: &Path, replicas: u8) -> Result<()> {
         let cluster = ClusterId([cluster; 16]);
         let authority = Authority::create(cluster, SystemTime::now())?;

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 pub struct Leader {
     /// The metaserver.
     pub id: ServerId,
-    /// Its address as the members know it: `host:port`.
+    /// The leader's `host:port`, as the members know it.
     pub address: String,
 }
 

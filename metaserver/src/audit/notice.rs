@@ -6,11 +6,12 @@ use quarry_common::time::Nanos;
 /// Why records are missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reason {
-    /// They did not fit into the queue.
+    /// The records did not fit into the queue.
     Overflow,
-    /// This server's state has advanced without them: by a Raft snapshot, while the log was off, or just before a crash.
+    /// This server's state has advanced without the records: by a Raft snapshot, while the log was off, or just before a
+    /// crash.
     NotRecorded,
-    /// They were written, but may not have reached the disk.
+    /// The records were written, but may not have reached the disk.
     SyncFailed,
 }
 

@@ -15,7 +15,7 @@ const TOLERANCE: Duration = Duration::from_secs(2);
 /// servers can share a clock or a time source.
 const CONFIRMED_FOR: Duration = Duration::from_secs(5);
 
-/// The same if the servers that respond do not report their time, as in the first release.
+/// The wait before a clock step is followed if the servers that respond do not report their time, as in the first release.
 const UNCONFIRMED_FOR: Duration = Duration::from_secs(10 * 60);
 
 /// At startup, a wall clock that is further than this from the newest version is in doubt.
@@ -28,7 +28,7 @@ const STEP_IGNORED_FOR: Duration = Duration::from_secs(2 * 3600);
 const POLL_EVERY: Duration = Duration::from_secs(60);
 const POLL_UNSETTLED_EVERY: Duration = Duration::from_secs(1);
 
-/// This machine's two clocks at one moment.
+/// This computer's two clocks at one moment.
 #[derive(Clone, Copy, Debug)]
 pub struct Reading {
     /// The monotonic time since the process started.

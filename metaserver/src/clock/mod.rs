@@ -1,7 +1,7 @@
 //! The cluster's time, which one wrong clock cannot change.
 //!
 //! `guard` decides which steps of the wall clock to follow, and `ages` measures the age of versions without a wall
-//! clock. [`ClusterClock`] feeds them with this machine's clocks. See `docs/internals/metadata/time.md`.
+//! clock. [`ClusterClock`] feeds them with this computer's clocks. See `docs/internals/metadata/time.md`.
 
 mod ages;
 mod guard;

@@ -12,11 +12,11 @@ pub enum DiskLiveness {
     /// No heartbeat since this leader started, which was too recently to conclude anything. The disk keeps its
     /// positions.
     Unheard,
-    /// It serves.
+    /// The disk is serving.
     Up,
-    /// It is not serving, and other disks take its positions.
+    /// The disk is not serving, and other disks take its positions.
     Down,
-    /// It is serving again, and must stay up for a while before it is used. The wait grows each time it goes down.
+    /// The disk is serving again, and must stay up for a while before it is used. The wait grows each time it goes down.
     Returning,
 }
 
@@ -29,9 +29,9 @@ pub enum Event {
     Steady,
     /// A heartbeat reports the disk as failed, or omits it.
     Failed,
-    /// Its server was silent for too long, counted from the leader's own start at the earliest.
+    /// The disk's server was silent for too long, counted from the leader's own start at the earliest.
     Silent,
-    /// Its server sent a shutdown notice, or was reported as unreachable and then failed a ping.
+    /// The disk's server sent a shutdown notice, or was reported as unreachable and then failed a ping.
     Gone,
 }
 

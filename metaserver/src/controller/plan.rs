@@ -49,7 +49,7 @@ pub struct Planner {
 /// The groups of a pool that are not known to be clean.
 #[derive(Debug, Default)]
 struct PoolPlan {
-    /// Those that have to be examined.
+    /// The groups that the planner has to examine.
     stale: BTreeSet<PgId>,
     waiting: BTreeMap<PgId, Waiting>,
 }
@@ -67,7 +67,7 @@ struct Waiting {
 /// The sources of a pool's substitutes.
 struct Substitutes<'a> {
     up: Placer<'a>,
-    /// Also uses the disks that are on probation.
+    /// A placer that also uses the disks that are on probation.
     last_resort: Placer<'a>,
 }
 
@@ -248,9 +248,9 @@ type Rows = Vec<(PgId, Vec<Option<DiskId>>)>;
 
 /// The next change of a group, as its new members.
 enum Change {
-    /// It restores redundancy, or replaces a member that is still backfilling.
+    /// A change that restores redundancy, or replaces a member that is still backfilling.
     Now(Vec<Option<DiskId>>),
-    /// It replaces a complete member that serves, and is paced.
+    /// A paced change that replaces a complete, serving member.
     Move(Vec<Option<DiskId>>),
 }
 

@@ -30,7 +30,7 @@ struct Group<'a> {
 }
 
 impl Group<'_> {
-    /// Its members and holders.
+    /// The disks of the group's members and holders.
     fn disks(&self) -> impl Iterator<Item = DiskId> {
         let holders = self.row.holders.iter().map(|holder| holder.disk);
         self.row.chain().chain(holders)

@@ -41,11 +41,11 @@ pub struct Header {
     pub version: Version,
     /// The epoch of its map.
     pub epoch: Epoch,
-    /// Its incarnation, if it has been restored before.
+    /// The cluster's incarnation, if it has been restored before.
     pub incarnation: Option<Incarnation>,
     /// The metaserver that it comes from.
     pub server: ServerId,
-    /// Its metaservers.
+    /// The cluster's metaservers and their addresses.
     pub metaservers: BTreeMap<ServerId, String>,
     /// The keys of the configuration that all metaservers share.
     pub settings: Vec<(String, u64)>,
@@ -82,11 +82,11 @@ pub(crate) enum Frame {
 pub struct Summary {
     /// The file.
     pub path: PathBuf,
-    /// Its header.
+    /// The checkpoint's header.
     pub header: Header,
     /// The number of its records.
     pub records: u64,
-    /// Its size.
+    /// The checkpoint's size in bytes.
     pub bytes: u64,
 }
 

@@ -31,7 +31,7 @@ const PAYLOAD_LEN_MAX: usize = 4 * MESSAGE_LEN_MAX;
 /// A kind of file.
 pub(crate) struct Kind {
     pub magic: [u8; 4],
-    /// Its name in messages.
+    /// What messages call a file of this kind.
     pub noun: &'static str,
     /// The advice for a damaged file.
     pub remedy: &'static str,

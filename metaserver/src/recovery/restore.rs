@@ -26,15 +26,15 @@ use std::time::{Duration, SystemTime};
 /// The timeout for the election of the only member, and for the purge of its log.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How far this machine's clock may be behind the source's time. Versions and the order of restores depend on it.
+/// How far this computer's clock may be behind the source's time. Versions and the order of restores depend on it.
 const CLOCK_BEHIND_MAX: Duration = Duration::from_secs(60);
 
 /// The restored metaserver.
 #[derive(Clone, Debug)]
 pub struct RestorePlan {
-    /// Its id, or `None` for one that was never used.
+    /// The metaserver's id, or `None` for an id that was never used.
     pub server: Option<ServerId>,
-    /// Its `host:port`.
+    /// The metaserver's `host:port`.
     pub address: String,
 }
 
@@ -44,7 +44,7 @@ pub struct Restored {
     pub incarnation: Incarnation,
     /// The metaserver's id.
     pub server: ServerId,
-    /// Its new certificate and key.
+    /// The metaserver's new certificate and key.
     pub identity: Identity,
     /// A new certificate and key for one of the admins, whose client files may be lost as well.
     pub admin: Option<Identity>,

@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Share {
     pub(crate) dir: PathBuf,
-    /// Its mount point on this metaserver.
+    /// The mount point of the directory on this metaserver.
     pub(crate) own_mount: Option<PathBuf>,
-    /// Its mount points on the others.
+    /// The mount points of the directory on the other metaservers.
     pub(crate) other_mounts: Vec<PathBuf>,
     /// Whether this metaserver wrote the last checkpoint. Below feature level 4, nothing else is known.
     pub(crate) wrote_last: bool,

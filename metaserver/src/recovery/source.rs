@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex};
 
 /// A verified copy of the state.
 pub struct Source {
-    /// Its description.
+    /// The description of the copy.
     pub header: Header,
     /// How far a survivor's log reaches. `None` for a checkpoint.
     pub log: Option<Replayed>,

@@ -36,9 +36,9 @@ const AGAIN_AFTER: Duration = Duration::from_millis(200);
 pub enum LeaderStatus {
     /// Another metaserver leads, or none does.
     No,
-    /// It was elected, but could not start serving.
+    /// This metaserver was elected, but could not start serving.
     Failed(Error),
-    /// It is serving.
+    /// This metaserver is serving as the leader.
     Yes,
 }
 

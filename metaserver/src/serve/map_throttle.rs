@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 /// Shorter pages are not limited.
 const LARGE_LEN: usize = 32 << 10;
 
-/// So many full pages cross a link of 1 Gb/s within the timeout of a heartbeat.
+/// The limit on concurrent large pages. This many full pages cross a link of 1 Gb/s within the timeout of a heartbeat.
 const SLOTS_MAX: usize = 32;
 
 /// A slow or dead peer loses its slot after this time.

@@ -138,7 +138,7 @@ pub(super) fn collect_schedules(
     Ok(())
 }
 
-/// Each leader adds its shard's conversion, quotas and schedules, and that of shard 0 also the cluster's metrics.
+/// Adds a leader's metrics: its shard's conversion, quotas and schedules, and in shard 0 also those of the cluster.
 async fn collect_as_leader(
     service: &Arc<ShardService>,
     samples: &mut Samples,

@@ -259,7 +259,8 @@ impl ShardService {
         Ok(page)
     }
 
-    /// The same in the format of the revisions before 4, which has the whole topology if any of it has changed.
+    /// A page of the changes to the map in the format of the revisions before 4, which has the whole topology if any of
+    /// it has changed.
     pub(super) async fn map_update(
         &self,
         peer: &Peer,

@@ -23,7 +23,8 @@ const VERIFIED_AT_START: usize = 64 << 20;
 /// A metaserver whose disk was full starts again when this much is free. RocksDB writes its recovered log out first.
 const RESUME_LEN: u64 = 16 << 20;
 
-/// It also tries after this long, because the free space that it sees may not be what it can use.
+/// The time after which a metaserver with a full disk tries to start anyway, because the free space that it sees may not
+/// be what it can use.
 const RESUME_AFTER: Duration = Duration::from_secs(60);
 
 /// The interval between checks of the free space, and between questions to the other members.

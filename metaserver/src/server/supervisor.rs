@@ -106,9 +106,9 @@ pub(super) struct Running {
 enum Outcome {
     /// The metaserver was asked to stop.
     Stopped,
-    /// It cannot continue.
+    /// The metaserver cannot continue.
     Refused(Error),
-    /// Its storage failed. Another attempt may succeed.
+    /// The metaserver's storage failed. Another attempt may succeed.
     Failed(Cause, Error),
 }
 

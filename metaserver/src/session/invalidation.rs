@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// This long after its last answered ping, a client's lease has expired and it has had time to drop its cache.
+/// The time after a client's last answered ping by which its lease has expired and it has had time to drop its cache.
 pub(crate) const CACHE_DROPPED_AFTER: Duration =
     INVALIDATION_LEASE.saturating_add(Duration::from_millis(100));
 

@@ -9,7 +9,8 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
-/// The limit on open inodes across all sessions on a small machine. Tracking that many takes the leader a few hundred megabytes.
+/// The limit on open inodes across all sessions on a small computer. Tracking that many takes the leader a few hundred
+/// megabytes.
 const OPEN_INODES_IN_ALL_MAX: usize = 1 << 22;
 
 /// Open sessions per certificate from feature level 2 on, enough for a fleet of mounts that share one client file.

@@ -232,7 +232,7 @@ mod tests {
 
     const FILE: InodeId = InodeId(7);
 
-    /// Each owner has its own session.
+    /// A lock request in a session that is unique to `owner`.
     fn request(owner: u64, inode: InodeId, mode: LockMode) -> LockRequest {
         let lock = Lock {
             kind: LockKind::Ranges,

@@ -72,7 +72,7 @@ impl Family {
     /// The number of families.
     pub const COUNT: usize = Family::ALL.len();
 
-    /// Its position in [`Family::ALL`].
+    /// The family's position in [`Family::ALL`].
     pub fn index(self) -> usize {
         self as usize
     }

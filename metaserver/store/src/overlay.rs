@@ -30,7 +30,7 @@ pub struct Written<'a> {
 }
 
 impl Written<'_> {
-    /// Its value at the mark.
+    /// The key's value at the mark.
     pub fn before(&self) -> Result<Option<Bytes>> {
         match self.replaced {
             Some(value) => Ok(value.clone()),

@@ -94,7 +94,7 @@ impl Cluster {
         Cluster::start_with(pg_count, dataservers, out_after_seconds, None).await
     }
 
-    /// The same with a program that makes backups.
+    /// Like [`Cluster::start`], with a `program` that makes backups.
     pub async fn start_with(
         pg_count: u32,
         dataservers: u32,
@@ -177,7 +177,7 @@ impl Cluster {
         (endpoint, link)
     }
 
-    /// The leader's warnings about dataservers. Others may concern the disk of the test machine.
+    /// The leader's warnings about dataservers. Others may concern the disk of the test computer.
     pub async fn warnings(&self) -> Vec<String> {
         let warnings = MetaBody::Admin(AdminOp::Warnings);
         let mut warnings = match self.client.ask(warnings).await.unwrap() {
@@ -308,11 +308,11 @@ fn issue(authority: &Authority, name: &PeerName, valid: Duration) -> Arc<Identit
 /// How a dataserver answers `Confirm`.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Confirms {
-    /// It signs.
+    /// The dataserver signs.
     Signs,
     /// With this error.
     Refuses(Code),
-    /// It never replies.
+    /// The dataserver never replies.
     Never,
 }
 

@@ -38,8 +38,8 @@ const TIME_PER_CHANGE: Duration = Duration::from_micros(200);
 /// Entries are not shortened where a commit takes about as long as applying a long one.
 const SLOW_COMMIT: Duration = Duration::from_millis(5);
 
-/// Each entry with lone mutations keeps entries short for this many more changes, up to a limit. A stray one, such as
-/// the first of a session that joins the flood, thus costs little.
+/// The number of further changes for which an entry with lone mutations keeps entries short, up to a limit. A stray one,
+/// such as the first of a session that joins the flood, thus costs little.
 const SHORT_FOR: usize = 192;
 const SHORT_FOR_MAX: usize = 512;
 
@@ -64,7 +64,7 @@ pub(super) struct Backlog {
     /// The bytes and the changes of the waiting commands.
     len: usize,
     changes: usize,
-    /// This many commands at the front cannot be overtaken.
+    /// The number of commands at the front that cannot be overtaken.
     ahead: usize,
     /// The changes in the last two entries.
     recent: [usize; 2],

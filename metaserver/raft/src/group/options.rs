@@ -19,7 +19,7 @@ pub struct RaftOptions {
     /// The directory of the log and the snapshots. The state's [`Kv`](quarry_metaserver_store::Kv) should be on the
     /// same file system, because snapshots hard-link its files.
     pub dir: PathBuf,
-    /// This metaserver.
+    /// This metaserver's id.
     pub server: ServerId,
     /// The shard of this group.
     pub shard: ShardId,

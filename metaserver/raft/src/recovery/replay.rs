@@ -16,7 +16,7 @@ use std::sync::Arc;
 pub struct Replayed {
     /// The metaserver to which the log belongs.
     pub server: ServerId,
-    /// Its shard.
+    /// The shard that the state belongs to.
     pub shard: ShardId,
     /// The term of the last entry.
     pub term: u64,

@@ -14,7 +14,7 @@ const VERSION: u8 = 1;
 #[derive(Debug, PartialEq)]
 pub(crate) enum Stored<T> {
     Missing,
-    /// It is empty or damaged.
+    /// The file is empty or damaged.
     Invalid,
     Valid(T),
 }

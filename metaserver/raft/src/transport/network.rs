@@ -87,7 +87,7 @@ impl Network {
         }
     }
 
-    /// The same connections with other timeouts.
+    /// A network that shares these connections but has other timeouts.
     pub(crate) fn with_timing(&self, timing: Timing, syncs: Arc<SyncTimes>) -> Network {
         Network {
             link: self.link.clone(),

@@ -201,7 +201,7 @@ impl ReceivePermit<'_> {
     /// Writes all files of a snapshot, as [`Arriving::receive`] does.
     ///
     /// # Errors
-    /// Its errors, and `Overloaded` when a later snapshot takes its place.
+    /// The errors of that function, and `Overloaded` when a later snapshot replaces this one.
     pub(crate) async fn receive(
         &mut self,
         arriving: &mut Arriving,

@@ -111,7 +111,7 @@ pub(crate) struct SnapshotHead {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FileHead {
     pub(crate) name: String,
-    /// Its length in bytes.
+    /// The file's length in bytes.
     pub(crate) len: u64,
 }
 

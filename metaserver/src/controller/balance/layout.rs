@@ -50,11 +50,11 @@ struct Bin {
     disk: DiskId,
     weight: u64,
     host: usize,
-    /// Its rack, or its zone if that is the failure domain.
+    /// The disk's rack, or its zone if that is the failure domain.
     rack: usize,
     is_full: bool,
     sheds: bool,
-    /// Its groups, in the order in which it gives them away.
+    /// The disk's groups, in the order in which it gives them away.
     groups: BTreeSet<(Stored, u64, usize)>,
 }
 

@@ -16,7 +16,8 @@ const REOPEN_PERCENT: u64 = 2;
 /// The data of the moves in which one disk takes part at a time. A rebuild or a pause waits for no more than this.
 const MOVING_BYTES_MAX: u64 = 64 << 30;
 
-/// The same in groups: enough to keep a disk busy between two heartbeats, however large or small they are.
+/// The bounds on one disk's concurrent moves, in groups: enough to keep it busy between two heartbeats, however large or
+/// small the groups are.
 const MOVES_MIN: u32 = 4;
 const MOVES_MAX: u32 = 64;
 

@@ -25,7 +25,7 @@ const QUEUED_AFTER: Duration = Duration::from_millis(20);
 /// If most servers reply later than this, timeouts show a lack of CPU and not a fault.
 const STRAINED_AFTER: Duration = Duration::from_millis(300);
 
-/// The same if there have been other signs of that.
+/// The threshold that replaces [`STRAINED_AFTER`] once other signs show a lack of CPU.
 const PROMPT_WITHIN: Duration = Duration::from_millis(5);
 
 /// How badly a part works. One that fails also counts as slow.

@@ -77,7 +77,7 @@ impl FailureReports {
         })
     }
 
-    /// Describes the failure reports that have lasted. `shows_addresses` is for admins, who may see where other users run clients.
+    /// Describes the failure reports that have lasted. `shows_addresses` names the clients, which only admins may see.
     pub fn faults(&self, shows_addresses: bool) -> Vec<Fault> {
         let mut lasting = BTreeMap::<FailureReport, Vec<&str>>::new();
         for ((report, reporter), (first, last)) in &self.0 {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 /// The interval between the probe rounds for a part, except for the second one of a failure.
 const AGAIN_AFTER: Duration = Duration::from_secs(2);
 
-/// The same for a part that is known to be slow, whose bandwidth the probes must not take.
+/// The interval between the probe rounds for a part that is known to be slow, whose bandwidth the probes must not take.
 const STILL_SLOW_AFTER: Duration = Duration::from_secs(8);
 
 /// A confirmed finding ends after this many probe rounds in a row without it.

@@ -1,4 +1,4 @@
-//! Notices that the machines are short of CPU. Silence then means less, and substitutes would only add to the load.
+//! Notices that the computers are short of CPU. Silence then means less, and substitutes would only add to the load.
 
 use super::Health;
 use quarry_common::ids::ServerId;

@@ -105,7 +105,7 @@ struct Disk {
     listing: Option<Listing>,
     /// The epoch of a completion report in flight.
     report: Option<Epoch>,
-    /// It may delete, as long as this is the newest epoch that it knows.
+    /// The epoch in which the disk may delete, as long as it knows no newer one.
     delete_permit: Option<Epoch>,
 }
 

@@ -89,7 +89,7 @@ fn trace_r_late() {
     group.settle();
 }
 
-/// The same if only the report is late, and the listing was not.
+/// Like `trace_r_late`, but only the report is late, and the listing is not.
 #[test]
 fn trace_two_late() {
     let mut group = Group::new(TWO);
@@ -251,7 +251,7 @@ fn trace_confirm() {
     group.settle();
 }
 
-/// The same with two replicas, where the old member is the new one's only source.
+/// Like `trace_confirm`, with two replicas, so that the old member is the new one's only source.
 #[test]
 fn trace_two_confirm() {
     let mut group = Group::new(Bounds {

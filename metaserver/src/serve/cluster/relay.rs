@@ -173,7 +173,7 @@ impl ClusterService {
         })
     }
 
-    /// Those of `chunks` whose pool or shard no longer exists.
+    /// The chunks among `chunks` whose pool or shard no longer exists.
     async fn abandoned_among(&self, chunks: &[(PoolId, ChunkId)]) -> Result<Chunks> {
         let map = self.map();
         let count = shard_table::count(&*self.kv)?;

@@ -19,7 +19,7 @@ use tokio::sync::{Semaphore, watch};
 /// How long a successful probe is reused for a status request.
 const FRESH_FOR: Duration = Duration::from_secs(1);
 
-/// The same per dataserver, if that is longer. It limits status requests to 10 handshakes a second.
+/// The reuse time per dataserver, if the total exceeds [`FRESH_FOR`]. It limits status requests to 10 handshakes a second.
 const FRESH_FOR_EACH: Duration = Duration::from_millis(100);
 
 /// How long a status request waits for probes. A server that is down takes five seconds to time out.

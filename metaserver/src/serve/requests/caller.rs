@@ -25,13 +25,13 @@ use std::sync::{Arc, RwLock};
 /// The other end of a connection, from its certificate.
 #[derive(Debug)]
 pub struct Peer {
-    /// Its name.
+    /// The name in the peer's certificate.
     pub name: PeerName,
     /// The hash of its certificate.
     pub certificate: CertificateHash,
     /// The connection.
     pub connection: Connection,
-    /// Its id in the request queues, which each request assigns to a user.
+    /// The peer's id in the request queues, which each request assigns to a user.
     pub client: ClientId,
     /// The id of the connection's latest invalidation stream, or 0 if it has had none.
     watch: AtomicU64,

@@ -51,7 +51,8 @@ struct Router {
     first: Arc<ShardService>,
     raft: Arc<Raft>,
     peer: Arc<Peer>,
-    /// Each other shard has its own invalidation stream and copy of the account, which end with its service.
+    /// The peer in each other shard. Each has its own invalidation stream and copy of the account, which end with the
+    /// shard's service.
     others: Mutex<BTreeMap<ShardId, PeerOfService>>,
 }
 

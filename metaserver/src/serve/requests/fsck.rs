@@ -227,7 +227,7 @@ impl ShardService {
     }
 }
 
-/// Those of `chunks` that are referenced.
+/// The chunks among `chunks` that are referenced.
 fn referenced(state: &dyn KvRead, pool: PoolId, chunks: &[ChunkId]) -> Result<Vec<CodedChunk>> {
     if chunks.len() > LOOKUP_LEN_MAX {
         let text = format!("a lookup takes at most {LOOKUP_LEN_MAX} chunks");

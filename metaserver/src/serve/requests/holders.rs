@@ -29,9 +29,9 @@ pub(super) fn remote(connection: &Connection) -> Remote {
 /// How a client has used a session.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Contact {
-    /// It has opened or renewed the session.
+    /// The client has opened or renewed the session.
     Renewal,
-    /// It has a lock or a delegation. Others may wait for those, so its death should be noticed early.
+    /// The client has a lock or a delegation. Others may wait for those, so its death should be noticed early.
     Holding,
 }
 

@@ -64,7 +64,7 @@ impl Listener for Invalidations {
 enum Ending {
     /// Reading or writing failed. Unless this metaserver has closed the connection, the client has left.
     Broken(Error),
-    /// This metaserver has decided so, and the client may not know yet.
+    /// This metaserver has ended the stream, and the client may not know yet.
     Revoked(Error),
 }
 

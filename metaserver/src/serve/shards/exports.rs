@@ -197,7 +197,8 @@ impl ShardService {
     }
 }
 
-/// Another shard's silence must not look like that of this leader, or the admin's client would look for another.
+/// Turns `Unreachable` into `Busy`. Another shard's silence must not look like that of this leader, or the admin's client
+/// would look for another leader.
 fn failed(error: Error) -> Error {
     match error.code {
         Code::Unreachable => Error::new(Code::Busy, format!("cannot write a checkpoint: {error}")),

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 pub(super) struct Replicas(RwLock<BTreeMap<ShardId, Replica>>);
 
 enum Replica {
-    /// It does not run yet. The reason is empty during an ordinary start.
+    /// The replica does not run yet. The reason is empty during an ordinary start.
     Waiting(watch::Receiver<String>),
     Running(Weak<ShardService>, Weak<Raft>),
 }

@@ -22,7 +22,7 @@ const EVERY: Duration = Duration::from_millis(500);
 /// How long a poll waits for handshakes. This bounds the error of a measurement.
 const POLL_WAIT: Duration = Duration::from_millis(1_500);
 
-/// The same for a new leader, whose clients are waiting.
+/// How long the poll of a new leader waits for handshakes. It is shorter because clients are waiting.
 const ELECTED_POLL_WAIT: Duration = Duration::from_millis(500);
 
 /// How many dataservers a poll asks, chosen at random.

@@ -360,7 +360,7 @@ impl ShardService {
         lookup::number(&*self.kv, SystemKey::DoomedChunks)
     }
 
-    /// Those of `chunks` that this shard refers to.
+    /// The chunks among `chunks` that this shard refers to.
     pub(in crate::serve) async fn own_referenced(
         &self,
         chunks: &[(PoolId, ChunkId)],

@@ -28,7 +28,7 @@ pub struct Driver {
 
 #[derive(Debug, Default)]
 pub(super) struct Numbers {
-    /// The rest of the reserved block. `0..0` if there is none.
+    /// The unused numbers of the reserved block. `0..0` if there are none.
     unused: Range<u64>,
     running: BTreeSet<u64>,
     /// The committed transactions that every participant has confirmed, until the horizon covers them.

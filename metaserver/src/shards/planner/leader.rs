@@ -84,7 +84,7 @@ impl Mutation<'_> {
 /// The leader of a shard in a cluster that has several.
 #[derive(Clone, Copy)]
 pub struct Leader<'a> {
-    /// Its log, state and network.
+    /// The leader's log, state and network.
     pub host: &'a dyn Host,
     /// Commits its transactions.
     pub driver: &'a Driver,
@@ -96,11 +96,11 @@ pub struct Leader<'a> {
 enum Attempt {
     /// The job is done, or its request had been answered before.
     Done(Answer),
-    /// It has changed nothing, and this is its final result.
+    /// The attempt has changed nothing, and this is the final result.
     Failed(Result<OpReply>),
-    /// It has changed nothing for this reason, and a later attempt may succeed.
+    /// The attempt has changed nothing for this reason, and a later one may succeed.
     Blocked(Error),
-    /// It has prepared the next attempt, which follows at once, however long this one took.
+    /// The attempt has prepared the next one, which follows at once, however long this one took.
     Again,
     /// Another transaction for the same request has not finished.
     Pending,

@@ -27,7 +27,7 @@ pub enum Request {
     Reserve(u32),
     /// Recalls the delegations with these roots, and waits briefly for them. → `Done`
     Recall(Vec<InodeId>),
-    /// The same for all delegations below a directory. → `Done`
+    /// Recalls all delegations below a directory, and waits briefly for them. → `Done`
     RecallBelow(InodeId),
 }
 

@@ -70,7 +70,7 @@ fn update(planned: &mut Attr, state: &dyn KvRead) -> Result<()> {
     Ok(())
 }
 
-/// Each shard's record of a snapshot counts only that shard's inodes.
+/// Adds up the shards' records of a snapshot, each of which counts only that shard's inodes.
 fn add_up(
     snapshot: &mut Snapshot,
     local: &dyn KvRead,

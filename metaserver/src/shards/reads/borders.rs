@@ -36,7 +36,7 @@ pub async fn check_borders(host: &dyn Host, from: Option<&[u8]>) -> Result<FsckR
     Ok(FsckReply::Borders { wrong, next })
 }
 
-/// Those records on which this shard and `other` disagree, with both halves.
+/// The records among `records` on which this shard and `other` disagree, with both halves.
 async fn differences(
     host: &dyn Host,
     other: ShardId,

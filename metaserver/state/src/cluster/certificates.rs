@@ -42,7 +42,7 @@ pub struct KnownCertificate {
 pub struct CertificatesRecord {
     /// The latest issue time of any of them. A revocation must reach at least this far.
     pub newest_issued: Nanos,
-    /// The one that expires last, preferring those that are not revoked.
+    /// The certificate that expires last, preferring those that are not revoked.
     pub longest: KnownCertificate,
 }
 

@@ -18,7 +18,7 @@ const PREFIX: &[u8] = b"token/";
 /// The tokens of one user: a job every six seconds for a week, none of them cancelled.
 const USER_TOKENS_MAX: u64 = 100_000;
 
-/// Each new token deletes up to this many whose life has ended, so no worker is needed.
+/// The limit on the expired tokens that each new token deletes, so that no worker is needed.
 const PURGED_MAX: usize = 16;
 
 fn key(id: TokenId) -> Vec<u8> {

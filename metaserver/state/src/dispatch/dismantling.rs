@@ -15,7 +15,7 @@ use std::ops::ControlFlow;
 /// The limit on the entries of one transaction, which delays all other commands of its shards.
 const ENTRIES_MAX: usize = 256;
 
-/// The same for removed names, of which a plan fetches only a few in each round trip.
+/// The limit on the removed names of one transaction. A plan fetches only a few of them in each round trip.
 const REMOVED_MAX: usize = 64;
 
 /// The next steps for `dir`, in a dry run: first its entries go, then its removed names, and last its shadows.

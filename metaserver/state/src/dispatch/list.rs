@@ -19,8 +19,8 @@ use quarry_common::wire::meta::{Expectation, Op, OpReply};
 /// records by cloning a file with many extents.
 const CHANGES_MAX: usize = 16_384;
 
-/// The same limit for a list that only moves and removes names. Each operation changes about ten records, or thirty if
-/// snapshots keep their history.
+/// The limit on changed records for a list that only moves and removes names. Each operation changes about ten records,
+/// or thirty if snapshots keep their history.
 const NAMES_CHANGES_MAX: usize = 32 * LIST_NAMES_MAX;
 
 /// The limit on the hard links and ancestor directories that a list examines ([`Txn::see_names`]), not counting its

@@ -13,7 +13,7 @@ use std::sync::Arc;
 /// The prefix of the records in `system`. The id of the root follows.
 const PREFIX: &[u8] = b"delegation/";
 
-/// The same for [`AdoptionRecord`].
+/// The key prefix of each [`AdoptionRecord`] in `system`.
 const ADOPTION_PREFIX: &[u8] = b"adoption/";
 
 pub(crate) fn adoption_key(root: InodeId) -> Vec<u8> {

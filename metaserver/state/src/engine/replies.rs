@@ -37,7 +37,7 @@ pub(crate) fn total_weight(record: &AnswersRecord, level: FeatureLevel) -> usize
 /// A session's reply cache while an entry is applied.
 pub struct ReplyCache {
     pub(crate) record: AnswersRecord,
-    /// It cannot change, because the cache is [settled](settle) before every command that could raise it.
+    /// The feature level. It cannot change, because the cache is [settled](settle) before every command that could raise it.
     pub(crate) level: FeatureLevel,
     /// The total weight of the replies.
     pub(crate) len: usize,

@@ -27,7 +27,7 @@ impl Record for HistoryRecord {
 /// `covers`: a list of snapshots that share history records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CoverRecord {
-    /// Their versions, ascending; some may be deleted by now.
+    /// The versions of the snapshots, ascending; some may be deleted by now.
     pub snapshots: Vec<Version>,
 }
 
@@ -38,13 +38,13 @@ impl Record for CoverRecord {
 /// `snapshots`: a snapshot. The key has its directory and its version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotRecord {
-    /// Its name.
+    /// The snapshot's name.
     pub name: Vec<u8>,
     /// The directory's usage when the snapshot was taken.
     pub usage: UsageRecord,
     /// The names of the holds that prevent its deletion.
     pub holds: Vec<String>,
-    /// It cannot be deleted before this time. Zero means no lock.
+    /// The time before which the snapshot cannot be deleted. Zero means no lock.
     pub locked_until: Nanos,
     /// The schedule that took it.
     pub schedule: Option<Version>,

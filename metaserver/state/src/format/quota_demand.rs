@@ -59,7 +59,7 @@ impl Unit {
 pub struct Demand {
     /// The directory with the quota.
     pub dir: InodeId,
-    /// Its name in messages.
+    /// What messages call the directory.
     pub name: String,
     /// The limit.
     pub unit: Unit,

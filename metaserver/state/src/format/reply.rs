@@ -69,7 +69,7 @@ pub enum Response {
     Voted {
         /// The version of its prepare.
         version: Version,
-        /// Its time then.
+        /// The participant's clock when it voted.
         time: Nanos,
     },
     /// The participant votes no.

@@ -30,21 +30,21 @@ pub enum Step {
     Shadow {
         /// The shard.
         shard: ShardId,
-        /// Each is the parent of the next. The first is `/`, or the shard has its parent already.
+        /// The directories, each the parent of the next. The first is `/`, or the shard has its parent already.
         ancestors: Vec<Ancestor>,
     },
     /// Creates a directory with a remote entry.
     Mkdir {
-        /// Its name.
+        /// The new directory's parent and name.
         at: Entry,
-        /// Its reserved id.
+        /// The id that was reserved for the directory.
         inode: InodeId,
         /// The attributes that follow from its parent and its creator.
         attributes: Attributes,
     },
     /// Gives an unnamed file a remote entry.
     Name {
-        /// Its name.
+        /// The file's new parent and name.
         at: Entry,
         /// The file.
         inode: InodeId,
@@ -181,7 +181,7 @@ pub struct Entry {
 pub struct Target {
     /// The inode.
     pub inode: InodeId,
-    /// Its kind.
+    /// The inode's file type.
     pub kind: FileKind,
     /// The shards that shadow it.
     pub shadows: ShardSet,
@@ -192,11 +192,11 @@ pub struct Target {
 pub struct Ancestor {
     /// The directory.
     pub dir: InodeId,
-    /// Its name. The parent of `/` is `/`.
+    /// The directory's parent and name. The parent of `/` is `/`.
     pub at: Entry,
-    /// Its undelete period in seconds, if it sets one.
+    /// The directory's undelete period in seconds, if it sets one.
     pub undelete: Option<u32>,
-    /// Its quota.
+    /// The directory's quota.
     pub quota: Quota,
 }
 
@@ -314,7 +314,7 @@ impl Target {
         }
     }
 
-    /// Its owner and the shards that shadow it.
+    /// The shard that owns the inode, and the shards that shadow it.
     pub(crate) fn shards(&self) -> ShardSet {
         self.shadows.with(self.inode.shard())
     }

@@ -52,7 +52,7 @@ pub struct Findings {
 /// The recorded and the counted value of each count, ordered by bucket.
 type Exact = BTreeMap<(usize, Subject, Count), (i128, i128)>;
 
-/// The same for the counts that are wrong.
+/// The recorded and the counted value of each count that is wrong.
 type Wrong = BTreeMap<(Subject, Count), (i128, i128)>;
 
 /// A recount in progress.
@@ -60,7 +60,7 @@ pub struct Recount {
     limits: Limits,
     pass: Pass,
     buckets: Vec<u128>,
-    /// The same sums by kind of count, which tell whether any count of a kind is wrong.
+    /// The sums of the first pass by kind of count, which tell whether any count of a kind is wrong.
     kinds: BTreeMap<Count, u128>,
     /// Present during the second pass.
     exact: Option<Exact>,

@@ -41,7 +41,7 @@ pub enum Action {
     Mutate {
         /// The session.
         session: SessionId,
-        /// Its number within the session.
+        /// The request's number within the session.
         number: RequestNumber,
         /// The client acknowledges the replies below this number.
         answered_below: RequestNumber,
@@ -83,7 +83,7 @@ pub enum Action {
     Register {
         /// The server, from its certificate.
         server: ServerId,
-        /// Its registration request.
+        /// The dataserver's registration request.
         registration: Registration,
         /// A random secret for its receipts, used if it has none yet.
         secret: [u8; 32],
@@ -138,7 +138,7 @@ pub enum Action {
     MutateConfirmed {
         /// The session.
         session: SessionId,
-        /// Its number within the session.
+        /// The request's number within the session.
         number: RequestNumber,
         /// The client acknowledges the replies below this number.
         answered_below: RequestNumber,
@@ -219,7 +219,7 @@ pub enum Action {
     Answer {
         /// The request.
         request: session::Request,
-        /// Its result.
+        /// The request's result.
         answer: Result<OpReply, Error>,
     },
     /// Updates a shard's copy of the records that shard 0 owns. It needs no feature level, because the first copy sets

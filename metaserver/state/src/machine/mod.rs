@@ -1,4 +1,4 @@
-//! The commands of the Raft log, and the machine that applies them.
+//! The commands of the Raft log, and the state machine that applies them.
 
 pub mod apply;
 pub mod command;

@@ -67,7 +67,7 @@ pub struct Header {
     pub id: TxnId,
     /// All participants in ascending order, including the coordinator.
     pub participants: Vec<ShardId>,
-    /// Its protocol.
+    /// The transaction's commit protocol.
     pub protocol: Protocol,
 }
 

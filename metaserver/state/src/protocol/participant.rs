@@ -40,16 +40,16 @@ pub enum Step {
 /// The state of a transaction in one participant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum State {
-    /// It has not heard of it.
+    /// The participant has not heard of the transaction.
     Unknown,
-    /// It has voted yes, and holds the locks until it learns the outcome.
+    /// The participant has voted yes, and holds the locks until it learns the outcome.
     InDoubt {
         /// The highest round that it has joined: E3PC's *last elected*.
         elected: u32,
         /// The last proposal that it has accepted: E3PC's *last attempt*.
         attempt: Option<Attempt>,
     },
-    /// It has committed or aborted.
+    /// The participant has committed or aborted.
     Decided(Outcome),
     /// The transaction is behind its coordinator's horizon: it was aborted, or every participant has committed it.
     Forgotten,
@@ -58,7 +58,7 @@ pub enum State {
 /// A participant's reply to a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Status {
-    /// Its state after the step.
+    /// The participant's state after the step.
     pub state: State,
     /// Whether the step changed the state. Only one of several equal steps does, so a round has only one winner.
     pub is_changed: bool,

@@ -106,7 +106,7 @@ pub enum PathEnd {
     Existing { follow: bool },
     /// The last name, which need not exist, and its directory.
     Name,
-    /// The same, and `TooManySymlinks` for a symbolic link before the last name.
+    /// Like [`PathEnd::Name`], but a symbolic link before the last name fails with `TooManySymlinks`.
     Direct,
 }
 

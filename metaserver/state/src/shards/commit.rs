@@ -33,7 +33,7 @@ pub enum Command {
     Step(TxnId, Step),
     /// Advances the horizon of a coordinator, and deletes the records behind it. → `Horizon`
     Forget {
-        /// This shard or another one.
+        /// The coordinator, which is this shard or another one.
         coordinator: ShardId,
         /// The new horizon. Records that are still needed become exceptions to it.
         horizon: Horizon,

@@ -30,7 +30,7 @@ const ZSTD_LEVEL: i32 = 1;
 /// Records of one family in ascending order, in one buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Block {
-    /// Their family.
+    /// The family of the records.
     pub family: Family,
     bytes: Vec<u8>,
     /// The end of each record's key and value in `bytes`.

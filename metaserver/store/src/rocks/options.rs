@@ -92,7 +92,7 @@ impl From<RocksOptions> for Resources {
 /// The purpose for which a database is opened.
 pub(super) enum Use {
     ReadWrite,
-    /// Its files stay as they are.
+    /// Reading only: the database's files stay as they are.
     Read,
 }
 

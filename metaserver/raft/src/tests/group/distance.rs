@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Proposes a command until it is acknowledged. On a busy machine the leader may change meanwhile.
+/// Proposes a command until it is acknowledged. On a busy computer the leader may change meanwhile.
 async fn commit(group: &Group, command: Bytes) -> ServerId {
     let begun = Instant::now();
     loop {

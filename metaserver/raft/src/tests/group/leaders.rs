@@ -44,7 +44,7 @@ fn a_failover_takes_under_three_seconds_and_loses_no_acknowledged_command() {
             all_applied_once(group.kv(leader).as_ref(), &answered);
         }
         assert!(answered.len() > 40, "only {} were answered", answered.len());
-        // One failover may be slow on a busy machine.
+        // One failover may be slow on a busy computer.
         failovers.sort();
         assert!(failovers[2] < FAILOVER, "failovers took {failovers:?}");
         group.stop().await;
@@ -231,7 +231,7 @@ fn a_leader_that_is_cut_off_answers_no_read_and_confirms_no_command() {
     });
 }
 
-/// Its heartbeats still arrive and suppress elections, so it must close its connections before they time out.
+/// A deaf leader's heartbeats still arrive and suppress elections, so it must close its connections before they time out.
 #[test]
 fn a_leader_that_cannot_receive_is_replaced_soon() {
     simulate(async || {

@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::time::{Instant, SystemTime};
 
-/// Long enough for anything on a busy machine.
+/// Long enough for anything on a busy computer.
 const LONG: Duration = Duration::from_secs(60);
 
 /// Runs the body of a test in simulated time.

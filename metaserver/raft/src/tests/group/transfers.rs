@@ -19,7 +19,7 @@ fn the_successor_leads_after_the_lease_and_has_every_entry() {
                 continue;
             }
             assert!(!leader.is_leader());
-            // A busy machine may let an ordinary election win.
+            // A busy computer may let an ordinary election win.
             if group.leader().await == to && successor.metrics().term == term + 1 {
                 assert!(asked_at.elapsed() >= OPENRAFT_LEASE);
                 transfers += 1;

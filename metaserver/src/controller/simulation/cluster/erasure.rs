@@ -119,7 +119,7 @@ impl Coded {
         assert!(reported <= real, "group {pg}: {reported} > {real}: {row:?}");
     }
 
-    /// Each backfill finishes with this probability, and leftovers are deleted. Returns whether any was running.
+    /// Finishes each backfill with `probability`, and deletes leftovers. Returns whether any backfill was running.
     fn work(&mut self, probability: f64) -> bool {
         let mut reports = Vec::new();
         let mut is_busy = false;

@@ -202,7 +202,7 @@ impl Cluster {
         self.space = self.space.after(&self.map, &[(disk, &report)]);
     }
 
-    /// Another metaserver takes over, with nothing in memory.
+    /// Lets another metaserver take over, with nothing in memory.
     fn change_leader(&mut self) {
         self.world.restart();
         (self.planner, self.planned) = (Planner::default(), None);
@@ -272,7 +272,7 @@ impl Cluster {
         }
     }
 
-    /// Each backfill finishes with this probability, and surplus replicas are deleted. Returns whether any was running.
+    /// Finishes each backfill with `probability`, and deletes surplus replicas. Returns whether any backfill was running.
     fn work(&mut self, probability: f64) -> bool {
         let mut reports = Vec::new();
         let mut is_busy = false;

@@ -46,7 +46,7 @@ type Chunks = Vec<(PoolId, ChunkId)>;
 /// The latest reports of the disks.
 #[derive(Default)]
 pub(in crate::serve::cluster) struct ScrubReports {
-    /// Each with the time at which it arrived.
+    /// Each disk's report, with the time at which it arrived.
     reports: Mutex<BTreeMap<DiskId, (ScrubReport, Instant)>>,
     /// The chunks of each disk's bad replicas.
     bad_chunks: Mutex<BTreeMap<DiskId, Chunks>>,

@@ -18,7 +18,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(1);
 /// second.
 const PING_WITHIN: Duration = Duration::from_millis(500);
 
-/// The other dataservers that are pinged beside a suspect, and the delay from which their answers show strain.
+/// How many other dataservers are pinged beside a suspect, and the delay from which their answers show strain.
 const CONTROLS: usize = 2;
 const PING_LATE_BY: Duration = Duration::from_millis(100);
 

@@ -48,7 +48,7 @@ pub(in crate::serve::cluster) struct Reports {
     down_digest: u64,
     /// The number of the update from which each dataserver's report stems.
     updates: BTreeMap<ServerId, u64>,
-    /// Each dataserver's use of each device and machine.
+    /// Each dataserver's use of each device and computer.
     usage: BTreeMap<(u64, ServerId), (Instant, SharedUsage)>,
     moves: Forecast,
     user_loads: UserLoads,

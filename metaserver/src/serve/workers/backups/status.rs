@@ -66,7 +66,7 @@ impl ShardService {
         Ok(status)
     }
 
-    /// Also returns the paths that directories with backups have left.
+    /// The backup status of this shard's schedules, and the paths that directories with backups have left.
     fn judge_schedules(&self) -> Result<(BackupStatus, Vec<Gap>)> {
         let view = self.kv.view();
         let now = self.clock.now();

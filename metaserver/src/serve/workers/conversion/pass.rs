@@ -23,12 +23,12 @@ use std::time::{Duration, Instant};
 /// The interval at which the task checks the policies and stores its progress.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// The rest after a pass that found nothing, as a multiple of the time that it took, and its limits.
+/// The pause after a pass that found nothing, as a multiple of the pass's duration, and the limits of that pause.
 const IDLE_REST: u32 = 20;
 const IDLE_REST_MIN: Duration = Duration::from_secs(1);
 const IDLE_REST_MAX: Duration = Duration::from_secs(3_600);
 
-/// The rest after a pass with failures doubles up to this.
+/// The limit up to which the pause after a pass with failures doubles.
 const FAILURE_REST_MAX: Duration = Duration::from_secs(300);
 
 /// Converts this shard's chunks until it is dropped. It does nothing in a cluster without erasure pools.

@@ -38,7 +38,7 @@ pub struct Waiting<T> {
     /// The disk that it reads most from.
     pub source: Option<DiskId>,
     pub is_short: bool,
-    /// Its memory, as a multiple of that of a plain job.
+    /// The job's memory, as a multiple of that of a plain job.
     pub size: usize,
     pub since: Duration,
 }
@@ -46,9 +46,9 @@ pub struct Waiting<T> {
 /// A job that leaves the queue.
 #[derive(Debug)]
 pub enum Popped<T> {
-    /// It may start in a group that [fits](Queue::fits), or be put back.
+    /// The job may start in a group that [fits](Queue::fits), or be put back.
     Ready(Waiting<T>),
-    /// It is left to the next pass.
+    /// The job is left to the next pass.
     Deferred(T),
 }
 

@@ -28,7 +28,7 @@ use tokio::task::{JoinError, JoinSet};
 /// A page of the scan ends with this many jobs.
 const PAGE_JOBS: usize = 512;
 
-/// This many parts of a combined chunk take about the memory of a plain job.
+/// The number of parts of a combined chunk that take about the memory of a plain job.
 const PARTS_PER_SIZE: usize = 16;
 
 /// How many ids are tried to find a healthy placement group.
@@ -96,7 +96,7 @@ pub(super) struct Run {
     tickets: u64,
     /// The jobs that hold the cursor back. A conversion comes with its source and length.
     unfinished: BTreeMap<Ticket, Option<(Chunk, u32)>>,
-    /// Those sources, because the scan finds a shared chunk once for each file.
+    /// The sources of the unfinished conversions. The scan finds a shared chunk once for each file.
     sources: HashSet<Chunk>,
     /// By the time at which they were opened.
     sessions: BTreeMap<Instant, SharedSession>,

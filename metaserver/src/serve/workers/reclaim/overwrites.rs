@@ -35,7 +35,7 @@ const URGENT_FOR: Duration = Duration::from_secs(10);
 struct Garbage {
     chunks: Vec<(PoolId, ChunkId)>,
     len: u64,
-    /// Those that can be marked for deletion now.
+    /// The chunks that can be marked for deletion now.
     unmarked: Vec<(PoolId, ChunkId)>,
 }
 

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 /// A writer that waits for space asks the leader more often than this.
 const WRITER_ASKS_WITHIN: Duration = Duration::from_secs(3);
 
-/// The rest after a survey that found too little, in multiples of its duration, and at most.
+/// The pause after a survey that found too little, as a multiple of the survey's duration, and the limit of that pause.
 const REST_FACTOR: u32 = 9;
 const REST_MAX: Duration = Duration::from_secs(60);
 

@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A client tries 24 groups. It soon knows this many full disks, and then picks each group among 32 candidates.
 const AVOIDED_DISKS_MAX: usize = 12;
 
-/// One of so many groups must have space: if clients can avoid the full disks, and if they have to rely on chance.
+/// One group in this many must have space. The first value applies if clients can avoid the full disks, the second if
+/// they have to rely on chance.
 const OPEN_WHEN_AVOIDED: usize = 32;
 const OPEN_BY_CHANCE: usize = 3;
 

@@ -27,7 +27,7 @@ const PREFIXES_LEN_MAX: usize = 1 << 20;
 /// An access key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessKeyRecord {
-    /// Its id, user and age.
+    /// The key's id, user and creation time.
     pub key: AccessKey,
     /// The version of the command that added it. An id that is used again therefore has another secret.
     pub added: Version,

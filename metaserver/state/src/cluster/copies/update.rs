@@ -27,7 +27,7 @@ const EDIT_OVERHEAD: usize = 8;
 struct Section {
     /// Prefixes in `system` under which something changes whenever the section does. They are copied too.
     indicators: Vec<Vec<u8>>,
-    /// The other records.
+    /// The key prefixes of the section's records, apart from the indicators.
     prefixes: &'static [(Family, &'static [u8])],
 }
 

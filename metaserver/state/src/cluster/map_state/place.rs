@@ -72,7 +72,7 @@ pub(super) fn check_change(
     check(topology, id, pool, pg, &checked)
 }
 
-/// Those of `members` that have the same position in `row`.
+/// The disks among `members` that have the same position in `row`.
 fn unchanged(row: &Row, members: &[Option<DiskId>]) -> Vec<Option<DiskId>> {
     let before = |at: usize| Some(row.members.get(at)?.as_ref()?.disk);
     let positions = members.iter().enumerate();

@@ -25,11 +25,11 @@ const POOL_ID_MAX: u16 = 1_023;
 /// A command to create an erasure pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Create {
-    /// Its name. If the pool exists with this scheme the command does nothing, so a retry is safe.
+    /// The pool's name. If the pool exists with this scheme the command does nothing, so a retry is safe.
     pub name: String,
-    /// Its code.
+    /// The pool's erasure code.
     pub scheme: Scheme,
-    /// Its placement groups, a power of two.
+    /// The number of placement groups, a power of two.
     pub pg_count: u32,
 }
 

@@ -6,7 +6,7 @@ use quarry_common::wire::meta::{DiskReport, Registration};
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeSet;
 
-/// The limit on the data directories of one dataserver, which is more than any machine has.
+/// The limit on the data directories of one dataserver, which is more than any computer has.
 pub const DISKS_PER_SERVER_MAX: usize = 256;
 /// The limit on the bytes of an address, a label or a path.
 const TEXT_LEN_MAX: usize = 4096;

@@ -24,7 +24,7 @@ pub struct Conversion {
     pub from: (PoolId, ChunkId),
     /// The length of the bytes that the worker read.
     pub len: u32,
-    /// Their CRC.
+    /// The CRC of the bytes that the worker read.
     pub crc: Crc,
     /// The new target.
     pub to: Target,

@@ -30,9 +30,9 @@ use quarry_metaserver_store::{Family, KvRead};
 pub struct Location {
     /// The chunk that stores them: the source itself, or its target.
     pub stored: (PoolId, ChunkId),
-    /// Their length.
+    /// The length of the source's bytes.
     pub len: u32,
-    /// Their CRC.
+    /// The CRC of the source's bytes.
     pub crc: Crc,
     /// Whether they are erasure-coded.
     pub is_coded: bool,

@@ -14,9 +14,9 @@ const KEY: &[u8] = b"converted";
 /// The referenced chunks of an erasure pool in one shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
-    /// Their number.
+    /// The number of chunks.
     pub chunks: u64,
-    /// Their original bytes.
+    /// The original bytes of the chunks.
     pub bytes: u64,
     /// The bytes of all their fragments.
     pub fragment_bytes: u64,

@@ -67,7 +67,7 @@ pub struct Job {
     pub until: Version,
     /// Ranges of the file, each of which becomes one extent.
     pub runs: Vec<Span>,
-    /// Their bytes, in order. A part of a converted chunk names the chunk that stores it now.
+    /// The bytes of the runs, in order. A part of a converted chunk names the chunk that stores it now.
     pub parts: Vec<MergePart>,
 }
 
@@ -94,7 +94,7 @@ pub enum Urgency {
 /// The merges of the next window that needs any.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// They cover different bytes, so they can run concurrently. Empty at the end of the file.
+    /// The merge jobs, which cover different bytes and so can run concurrently. Empty at the end of the file.
     pub jobs: Vec<Job>,
     /// Whether a skipped window needs merging once it is quiet.
     pub later: bool,

@@ -40,13 +40,13 @@ use std::collections::BTreeSet;
 /// The status of a chunk for garbage collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChunkStatus {
-    /// It is referenced, and its bytes are not stored in another chunk.
+    /// The chunk is referenced, and its bytes are not stored in another chunk.
     Referenced,
     /// A live session may still commit it.
     Open,
-    /// It is pending deletion.
+    /// The chunk is pending deletion.
     Doomed,
-    /// This state never allocated its id. The chunk belongs to a newer state, of which this one is an older copy.
+    /// This state never allocated the chunk's id. The chunk belongs to a newer state, of which this one is an older copy.
     NotGivenOut,
     /// None of the above: it may be marked for deletion.
     Nobodys,

@@ -112,7 +112,8 @@ fn trace_r_anysess_a_forgotten_chunk_is_not_published_by_another_session() {
     });
 }
 
-/// The same before the chunk is forgotten: both the session check and the pending delete refuse it.
+/// A paused client presents its receipt in a new session before the chunk is forgotten. Both the session check and the
+/// pending delete refuse it.
 #[test]
 fn trace_r_anysess_nodoom_a_doomed_chunk_is_not_published() {
     on_both(|world| {

@@ -118,7 +118,7 @@ pub enum Change {
     Set {
         /// The directory.
         dir: InodeId,
-        /// Its policy, or `None` to inherit.
+        /// The directory's policy, or `None` to inherit.
         policy: Option<RedundancyPolicy>,
         /// Whether its tree is to be converted back.
         convert_back: bool,
@@ -140,7 +140,7 @@ pub enum Query {
     Progress,
     /// The owner and the [`ancestors`] of a directory in the tree. Reply: `Option<(Uid, Vec<InodeId>)>`.
     Directory(InodeId),
-    /// Those of `dirs` that no longer exist, or lie within `within`. Reply: `Vec<InodeId>`.
+    /// Asks which of `dirs` no longer exist, or lie within `within`. Reply: `Vec<InodeId>`.
     Obsolete {
         /// Directories of the shard.
         dirs: Vec<InodeId>,

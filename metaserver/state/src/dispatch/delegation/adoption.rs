@@ -25,7 +25,7 @@ use std::sync::Arc;
 /// The directories of one delegation, with those above them. Each batch rewrites their list.
 const DIRECTORIES_MAX: usize = 1_024;
 
-/// The same for all delegations. Each adoption copies their table.
+/// The limit on the directories of all delegations together. Each adoption copies their table.
 const ALL_DIRECTORIES_MAX: usize = 65_536;
 
 /// The extended attributes of a directory, which the reply cache stores.

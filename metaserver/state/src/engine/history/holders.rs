@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-/// This many past snapshots of an inode take as long to examine as one name.
+/// The number of an inode's past snapshots that take as long to examine as one name.
 const SNAPSHOTS_PER_NAME: u64 = 16;
 
 /// The snapshots of a list that are not older than a given version. Everything below one directory shares its list.

@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A state and copies of the trees of which its snapshots were taken.
 struct Compared {
     world: World,
-    /// The same history with one command per entry, which exposes the state between commands.
+    /// A world with the same history but one command per entry, which exposes the state between commands.
     single: World,
     copies: BTreeMap<(InodeId, Version), Tree>,
 }

@@ -51,16 +51,16 @@ impl Resource {
 pub enum Mode {
     /// Only its place in the tree and its policy matter.
     Path,
-    /// It is checked.
+    /// The resource is checked.
     Read,
-    /// It is changed.
+    /// The resource is changed.
     Write(Change),
 }
 
 /// The keys that a write changes, so that reads of everything else need not wait.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Change {
-    /// It writes a file, or it creates, moves or removes a directory or changes its policy.
+    /// Whether the change writes a file, or creates, moves or removes a directory, or changes a directory's policy.
     pub moves: bool,
     /// One bit for each family in which it writes, by [`Family::index`].
     families: u32,

@@ -25,9 +25,9 @@ impl Record for ShardTable {
 pub enum Change {
     /// Records the next shard as pending.
     Add {
-        /// Its number.
+        /// The new shard's number.
         shard: ShardId,
-        /// Its members. The first one starts the Raft group.
+        /// The shard's members. The first one starts the Raft group.
         on: Vec<ServerId>,
     },
     /// The pending shard has a leader, and counts from now on.

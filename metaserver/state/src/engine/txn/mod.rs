@@ -674,6 +674,6 @@ impl<'a> Txn<'a> {
 pub struct AppliedCommand {
     /// The client request, if the command had one.
     pub request: Option<(SessionId, RequestNumber)>,
-    /// Its changes that clients may have cached.
+    /// The command's changes that clients may have cached.
     pub touched: Vec<Touched>,
 }

@@ -28,19 +28,19 @@ pub(crate) struct ShardState {
     has_prepared: bool,
     /// Whether any directory has a quota. `None` until the next mutation has found out.
     pub has_quotas: Option<bool>,
-    /// Likewise, whether any directory is the target of a mirror.
+    /// Whether any directory is the target of a mirror. `None` until a mutation has found out.
     pub has_mirrors: Option<bool>,
 }
 
 /// The outcome of a command in one shard. Unless it ran, it was rolled back.
 pub(crate) enum RunOutcome<T> {
-    /// It was applied or refused, with this result.
+    /// The command was applied or refused, with this result.
     Ran(T),
-    /// It depends on the delegations with these roots, which must be recalled first.
+    /// The command depends on the delegations with these roots, which must be recalled first.
     Recall(Vec<InodeId>),
-    /// It conflicts with a lock of a prepared transaction.
+    /// The command conflicts with a lock of a prepared transaction.
     Locked,
-    /// It [needs a transaction](Txn::needs_transaction) across shards.
+    /// The command [needs a transaction](Txn::needs_transaction) across shards.
     CrossesBorder,
 }
 

@@ -213,7 +213,7 @@ pub enum SessionKey {
     Record,
     /// A range of chunk ids, by pool and first id.
     Range(PoolId, ChunkId),
-    /// Its reply cache.
+    /// The session's reply cache.
     Answers,
     /// An inode without a name that it holds.
     Unnamed(InodeId),
@@ -373,7 +373,7 @@ pub fn parse_server(key: &[u8]) -> Result<ServerId> {
 /// The purpose and number of a secret key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SecretKey {
-    /// It signs capabilities.
+    /// A key that signs capabilities.
     Capability(KeyNumber),
     /// A dataserver signs receipts with it.
     Receipt(KeyNumber),

@@ -13,7 +13,7 @@ pub struct ChunkRecord {
     pub references: u64,
     /// Committed bytes.
     pub len: u32,
-    /// Their CRC.
+    /// The CRC of the committed bytes.
     pub crc: Crc,
     /// The sum of the lengths of the extents that refer to it, even if they overlap. A source refers to all bytes of
     /// its target.

@@ -85,25 +85,25 @@ pub trait Record: Serialize + DeserializeOwned {
 pub struct Flags(pub u32);
 
 impl Flags {
-    /// It cannot be changed.
+    /// The inode cannot be changed.
     pub const IMMUTABLE: Flags = Flags(1);
-    /// It can only grow.
+    /// The inode can only grow.
     pub const APPEND_ONLY: Flags = Flags(2);
-    /// It has an access ACL.
+    /// The inode has an access ACL.
     pub const HAS_ACL: Flags = Flags(4);
-    /// It has a default ACL.
+    /// The inode has a default ACL.
     pub const HAS_DEFAULT_ACL: Flags = Flags(8);
-    /// It has a record in `atimes`. Otherwise its access time is its creation time.
+    /// The inode has a record in `atimes`. Otherwise its access time is its creation time.
     pub const HAS_ATIME: Flags = Flags(16);
-    /// It is unreachable and partly purged, and is treated as deleted.
+    /// The inode is unreachable and partly purged, and is treated as deleted.
     pub const PURGED: Flags = Flags(32);
-    /// It has file capabilities, which a write clears.
+    /// The inode has file capabilities, which a write clears.
     pub const HAS_CAPABILITIES: Flags = Flags(64);
     /// The flags that mirror the presence of extended attributes.
     pub const OF_XATTRS: Flags = Flags(4 | 8 | 64);
-    /// It is listed as a file that may have ranges of many small extents.
+    /// The inode is listed as a file that may have ranges of many small extents.
     pub const FRAGMENTED: Flags = Flags(256);
-    /// It is this shard's [shadow](crate::shards::border) of a directory in another shard.
+    /// The inode is this shard's [shadow](crate::shards::border) of a directory in another shard.
     pub const SHADOW: Flags = Flags(512);
     /// The bytes after its fields begin with its [quota](InodeRecord::quota).
     pub const HAS_QUOTA: Flags = Flags(4096);
@@ -152,7 +152,7 @@ pub struct InodeRecord {
     pub flags: Flags,
     /// The directory of its primary name; the inode itself if it has none.
     pub parent: InodeId,
-    /// Its primary name. For an inode without links or the top of a removed tree, see [`InodeRecord::removed_name`].
+    /// The inode's primary name. For an inode without links or the top of a removed tree, see [`InodeRecord::removed_name`].
     pub name: Vec<u8>,
     /// The version at which it was made.
     pub created: Version,
@@ -172,7 +172,7 @@ pub struct InodeRecord {
     pub policy: u32,
     /// The project it is counted for; 0 is none.
     pub project: u32,
-    /// It cannot be deleted before this time. Zero means no retention.
+    /// The time before which the inode cannot be deleted. Zero means no retention.
     pub retain_until: Nanos,
     /// Truncations whose extents are not removed yet, ascending in offset.
     pub trims: Vec<Trim>,
@@ -344,7 +344,7 @@ impl InodeRecord {
 pub struct DentryRecord {
     /// The inode.
     pub inode: InodeId,
-    /// Its file type.
+    /// The target's file type.
     pub kind: FileKind,
     /// The version at which the name was made, or got this inode.
     pub modified_at: Version,

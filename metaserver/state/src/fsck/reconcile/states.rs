@@ -32,11 +32,12 @@ pub(super) struct States<'a> {
 /// The status of a directory in its own shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Status {
-    /// It can have entries.
+    /// The directory can have entries.
     Live,
-    /// It was removed, and is not purged while other shards shadow it.
+    /// The directory was removed, and is not purged while other shards shadow it.
     Removed,
-    /// It is missing, an orphan, or part of a removed tree that lies in one shard. No other shard may refer to it.
+    /// The directory is missing, an orphan, or part of a removed tree that lies in one shard. No other shard may refer to
+    /// it.
     Gone,
 }
 

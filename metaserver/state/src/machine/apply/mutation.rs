@@ -16,9 +16,9 @@ use quarry_common::wire::meta::{Caller, Op};
 
 /// The result of an attempt to run an operation.
 enum Attempt {
-    /// It was applied or refused.
+    /// The operation was applied or refused.
     Answered(Answer),
-    /// It was rolled back, and this tells the leader why. The request is still to be run.
+    /// The operation was rolled back, and the reply tells the leader why. The request is still to be run.
     Deferred(Reply),
 }
 

@@ -41,7 +41,7 @@ pub(super) struct Link {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Charge {
     Checked,
-    /// It follows from a deletion.
+    /// The move follows from a deletion, so no quota refuses it.
     Exempt,
 }
 

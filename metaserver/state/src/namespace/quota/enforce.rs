@@ -195,7 +195,7 @@ pub(super) struct Directory {
     is_divided: bool,
     /// The sum of the changes below it.
     pub change: UsageChange,
-    /// The same without the changes that are never refused.
+    /// The sum of the changes below the directory, without those that are never refused.
     charged: UsageChange,
 }
 

@@ -129,7 +129,7 @@ pub fn check_file(inode: InodeId, record: &InodeRecord) -> Result<()> {
 pub struct Piece {
     /// The range in the file.
     pub span: Span,
-    /// Its new contents.
+    /// The range's new contents.
     pub source: Option<ExtentSource>,
     /// Whether the file is extended to cover it.
     pub extends: bool,

@@ -127,9 +127,9 @@ pub fn path_of(state: &dyn KvRead, mut dir: InodeId) -> Result<Option<Vec<u8>>> 
 pub enum Lookup {
     /// The rest of the path starts at this directory or symbolic link, whose shard must continue.
     At(InodeId, Vec<u8>),
-    /// It names such a directory.
+    /// The path names a directory without scheduled backups.
     Unprotected,
-    /// It does not.
+    /// The path names no directory, or one with scheduled backups.
     Clear,
 }
 

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 /// `schedules`: a schedule. The key has its directory and its number.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleRecord {
-    /// Its settings.
+    /// The schedule's settings.
     pub plan: Plan,
     /// Whether it is paused.
     pub paused: bool,
@@ -33,7 +33,7 @@ pub struct ScheduleRecord {
     pub wanted: bool,
     /// The time for which it last ran, or its creation time before the first run.
     pub ran_for: Nanos,
-    /// Its latest snapshot with a complete backup, or the schedule's number before the first backup.
+    /// The schedule's latest snapshot with a complete backup, or the schedule's number before the first backup.
     pub backed_up: Version,
     /// The message for users: why the last run took no snapshot, or else why the last backup failed.
     pub failed: Option<String>,

@@ -41,7 +41,7 @@ pub enum Cursor {
     Retained(Option<Chunk>),
     /// At this key of the list of expiries.
     Deleted(Vec<u8>),
-    /// The same for the parts of uploads, from feature level 5 on. Below that they count as deleted entries.
+    /// At this key among the parts of uploads, from feature level 5 on. Below that they count as deleted entries.
     #[doc(hidden)]
     Parts(Vec<u8>),
 }

@@ -29,11 +29,11 @@ pub(super) struct Place {
 /// How the last name of a path is treated.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Last {
-    /// It must exist; a symbolic link is followed.
+    /// The name must exist; a symbolic link is followed.
     Follow,
-    /// It must exist; a symbolic link is the end, unless a slash follows it.
+    /// The name must exist; a symbolic link is the end, unless a slash follows it.
     Stay,
-    /// It need not exist; a symbolic link is the end.
+    /// The name need not exist; a symbolic link is the end.
     Parent,
 }
 
@@ -77,7 +77,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// The same walk, which fails where it would follow a symbolic link.
+    /// Makes the walk fail where it would follow a symbolic link.
     pub(super) fn without_links(mut self) -> Walk<'a> {
         self.links_left = 0;
         self
@@ -179,7 +179,7 @@ pub(super) struct End {
     reason = "a box would cost every walk an allocation"
 )]
 enum Way {
-    /// There was none, or it was `.` or `..`.
+    /// The walk has taken no step, or its last step was `.` or `..`.
     Unknown,
     /// A name in a directory of this shard.
     Entry(Place, Vec<u8>),

@@ -24,13 +24,13 @@ pub const KEPT_LEN_MAX: usize = 256 << 10;
 /// Whether a request is to be run.
 #[derive(Debug)]
 pub enum Admission {
-    /// It was not seen before.
+    /// The request was not seen before.
     New,
-    /// It is a retry, and this is the cached reply.
+    /// The request is a retry, and this is the cached reply.
     Answered(Bytes),
-    /// It is a retry with a cached reply, but its session has ended since.
+    /// The request is a retry with a cached reply, but its session has ended since.
     AnsweredBeforeEnd(Bytes),
-    /// It must not run, and the refusal must not be cached.
+    /// The request must not run, and the refusal must not be cached.
     Refused(Error),
 }
 

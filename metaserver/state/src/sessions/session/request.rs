@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 pub struct Request {
     /// The session.
     pub session: SessionId,
-    /// Its number within the session.
+    /// The request's number within the session.
     pub number: RequestNumber,
     /// The client acknowledges the replies below this number.
     pub answered_below: RequestNumber,

@@ -94,7 +94,7 @@ fn a_retried_request_gets_the_first_reply_and_is_applied_once() {
     });
 }
 
-/// Otherwise a retry after an upgrade would be refused as a different request.
+/// If the hash changed, a retry after an upgrade would be refused as a different request.
 #[test]
 fn the_request_hash_is_stable_across_releases() {
     let world = &mut World::in_memory();

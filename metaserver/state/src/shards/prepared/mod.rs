@@ -96,7 +96,7 @@ pub struct PreparedRecord {
     pub part: Part,
     /// The time of the vote.
     pub time: Nanos,
-    /// Its locks, one per resource.
+    /// The part's locks, one per resource.
     pub locks: Vec<Lock>,
     /// Whether it takes a snapshot, and so excludes every other change of the namespace.
     pub locks_shard: bool,

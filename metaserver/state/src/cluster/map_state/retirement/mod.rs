@@ -51,7 +51,7 @@ pub enum Step {
         goal: Goal,
         /// The data on each of its disks.
         loads: BTreeMap<DiskId, Load>,
-        /// Those of its disks that are dead and go out at once.
+        /// The device's disks that are dead and go out at once.
         out: Vec<DiskId>,
     },
     /// Cancels drains and removals.
@@ -81,9 +81,9 @@ pub enum Goal {
 /// The data of a disk, against which progress is measured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Load {
-    /// Its placement groups, each counted as 2^32 divided by its pool's `pg_count`, which a split does not change.
+    /// The disk's placement groups, each counted as 2^32 divided by its pool's `pg_count`, which a split does not change.
     pub share: u64,
-    /// Their estimated bytes.
+    /// The estimated bytes of the disk's placement groups.
     pub bytes: u64,
 }
 
@@ -127,7 +127,7 @@ impl Record for PlansRecord {
 /// `system`: a disk that was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovedDiskRecord {
-    /// Its dataserver, whose keys verify the receipts that the disk signed.
+    /// The disk's dataserver, whose keys verify the receipts that the disk signed.
     pub server: ServerId,
     /// When it was removed.
     pub at: Nanos,

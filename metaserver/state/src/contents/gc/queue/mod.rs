@@ -139,7 +139,7 @@ impl DeleteQueue {
         due.map(|(disk, _)| *disk).collect()
     }
 
-    /// The same chunks as [`due`](super::due), oldest first within each group. `state` must be at least as new as every
+    /// The chunks that [`due`](super::due) lists, oldest first within each group. `state` must be at least as new as every
     /// state that this has seen.
     pub fn due(
         &mut self,

@@ -50,7 +50,7 @@ struct Leader {
 }
 
 impl Leader {
-    /// Also returns that many chunks that may be marked.
+    /// Returns a leader, and `count` chunks that may be marked.
     fn new(count: u32) -> (Leader, Vec<ChunkId>) {
         let mut world = World::in_memory();
         world.add_disks(4);
