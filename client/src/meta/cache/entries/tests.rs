@@ -439,7 +439,7 @@ fn a_reply_that_crosses_a_return_is_not_cached() {
 
 #[test]
 fn a_large_machine_caches_more_names() {
-    let names = [Machine::SMALL, Machine::LARGE].map(|machine| Capacity::of(machine).0);
+    let names = [Computer::SMALL, Computer::LARGE].map(|machine| Capacity::of(machine).0);
     assert_eq!(names, [1 << 17, 1 << 18]);
 }
 
