@@ -6,6 +6,8 @@
 #   scripts/hadoop.sh classpath                     prints the class path
 #   scripts/hadoop.sh run [-JVM_OPTION...] CLASS [ARGUMENT...]
 #   scripts/hadoop.sh dfs ARGUMENT...               as `hdfs dfs`
+#   scripts/hadoop.sh --for APPLICATION COMMAND...  install, classpath or run, with the jars and sources of
+#                                                   tests/hdfs/applications/APPLICATION instead
 #
 # Each command installs what it lacks, and needs no network afterwards. The Java sources in tests/hdfs are compiled
 # once per change. HADOOP_CONF_DIR and HADOOP_CLASSPATH work as in Hadoop. HADOOP_OPTS replaces the default options of
@@ -14,8 +16,20 @@ set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 # shellcheck source=scripts/env.sh
 . "$root/scripts/env.sh"
+settings=("$root"/tests/hdfs/{core-site.xml,log4j.properties})
 sources=$root/tests/hdfs
 cache=$quarry_cache/hadoop
+# An application has its own class path, because it needs other releases of Hadoop and its libraries.
+application=
+if [ "${1-}" = --for ]; then
+  application=${2-}
+  sources+=/applications/$application
+  if [ ! -e "$sources/pom.xml" ]; then
+    echo "unknown application '$application': expected a folder in tests/hdfs/applications" >&2
+    exit 2
+  fi
+  shift 2
+fi
 
 # A name for the contents of these files.
 digest() { cat "$@" | sha256sum | cut -c1-16; }
@@ -35,10 +49,11 @@ once() {
 }
 
 download_jars() {
-  echo "installing Hadoop, once for this machine"
+  echo "installing ${application:-Hadoop}, once for this machine"
   command -v mvn >/dev/null || quarry_install maven
   mvn --batch-mode --quiet --file "$sources/pom.xml" -DoutputDirectory="$1" \
     org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies
+  [ -z "$application" ] || return 0
   # The rest of this jar would shadow resources of the others.
   (cd "$1" && jar xf hadoop-hdfs-*-test-sources.jar contract/hdfs.xml && rm hadoop-hdfs-*-test-sources.jar &&
     jar cf hdfs-contract-options.jar contract && rm -r contract)
@@ -46,7 +61,7 @@ download_jars() {
 
 compile_classes() {
   javac -J-XX:TieredStopAtLevel=1 -J-XX:+UseSerialGC -proc:none -cp "$jars/*" -d "$1" "$sources"/*.java
-  cp "$sources"/{core-site.xml,log4j.properties} "$1"
+  cp "${settings[@]}" "$1"
 }
 
 build_clients() {
@@ -71,7 +86,7 @@ install() {
   command -v javac >/dev/null || quarry_install openjdk-17-jdk-headless >&2
   jars=$cache/jars-$(digest "$sources/pom.xml")
   once "$jars" download_jars
-  classes=$cache/classes-$(digest "$sources"/{pom.xml,core-site.xml,log4j.properties,*.java})
+  classes=$cache/classes-$(digest "$sources/pom.xml" "${settings[@]}" "$sources"/*.java)
   once "$classes" compile_classes
   classpath="${HADOOP_CONF_DIR:+$HADOOP_CONF_DIR:}$classes:$jars/*${HADOOP_CLASSPATH:+:$HADOOP_CLASSPATH}"
 }

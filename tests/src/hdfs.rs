@@ -111,10 +111,20 @@ impl Hadoop {
             hdfs += &property(&format!("dfs.namenode.rpc-address.quarry.{name}"), address);
         }
         for (file, properties) in [("core-site.xml", core), ("hdfs-site.xml", hdfs)] {
-            let text = format!("<configuration>\n{properties}</configuration>\n");
-            fs::write(hadoop.conf_dir().join(file), text)?;
+            hadoop.write_conf(file, &properties)?;
         }
         Ok(hadoop)
+    }
+
+    /// Writes a further file of settings, such as `hbase-site.xml`.
+    pub fn configure(&self, file: &str, settings: &[(&str, &str)]) -> Result<()> {
+        let properties = settings.iter().map(|(name, value)| property(name, value));
+        self.write_conf(file, &properties.collect::<String>())
+    }
+
+    fn write_conf(&self, file: &str, properties: &str) -> Result<()> {
+        let text = format!("<configuration>\n{properties}</configuration>\n");
+        Ok(fs::write(self.conf_dir().join(file), text)?)
     }
 
     /// The directory of `core-site.xml` and `hdfs-site.xml`.
@@ -137,6 +147,15 @@ impl Hadoop {
     pub fn java(&self, class: &str) -> Command {
         let mut command = self.command(&checkout().join("scripts/hadoop.sh"));
         command.args(["run", class]);
+        command
+    }
+
+    /// A command that runs Java with the class path of `tests/hdfs/applications/NAME`. The caller adds the main class.
+    pub fn application(&self, name: &str) -> Command {
+        let mut command = self.command(&checkout().join("scripts/hadoop.sh"));
+        command.args(["--for", name, "run"]);
+        // A killed JVM leaves its temporary files behind.
+        command.arg(format!("-Djava.io.tmpdir={}", self.dir.display()));
         command
     }
 

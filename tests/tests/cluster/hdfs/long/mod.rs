@@ -1,6 +1,9 @@
-//! Whole MapReduce and Spark jobs. Each takes minutes.
+//! Whole MapReduce and Spark jobs, and applications that keep their state in HDFS. Each takes up to minutes.
 
 mod examples;
+mod flink;
+mod hbase;
+mod iceberg;
 mod locality;
 mod spark;
 mod terasort;
@@ -9,12 +12,22 @@ use anyhow::{Result, ensure};
 use quarry_tests::run::wait_until;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// How long a step of a job may take on a busy machine.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Returns the rest of each complete line that starts with `label`.
+fn labelled(output: &str, label: &str) -> Vec<String> {
+    let lines = output.split_inclusive('\n');
+    lines
+        .filter_map(|line| line.strip_prefix(label)?.strip_suffix('\n'))
+        .map(str::to_owned)
+        .collect()
+}
 
 /// A program that runs in the background with its output in a file; stopped when dropped.
 struct Background {
@@ -36,6 +49,11 @@ impl Background {
         String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
+    /// Returns the rest of each line of the output that starts with `label`.
+    fn reported(&self, label: &str) -> Vec<String> {
+        labelled(&self.output(), label)
+    }
+
     /// Waits for a condition, which must come true while the program runs.
     fn wait_for(
         &mut self,
@@ -55,8 +73,17 @@ impl Background {
         Ok(())
     }
 
+    /// Ends the program with SIGKILL. It must still be running.
+    fn kill(&mut self) -> Result<()> {
+        self.process.kill()?;
+        let status = self.process.wait()?;
+        let was_killed = status.signal() == Some(Signal::KILL.as_raw());
+        ensure!(was_killed, "{status}:\n{}", self.output());
+        Ok(())
+    }
+
     /// Closes the program's standard input and waits for its end, which must be a success.
-    fn finish(mut self) -> Result<()> {
+    fn finish(&mut self) -> Result<()> {
         let status = self.process.wait()?;
         ensure!(status.success(), "{status}:\n{}", self.output());
         Ok(())
