@@ -18,7 +18,7 @@ const STILL_SLOW_AFTER: Duration = Duration::from_secs(8);
 const CLEARED_AFTER: u32 = 3;
 
 /// How long a symptom must last. Slowness is less urgent, and noise can imitate it.
-fn confirmed_after(symptom: Symptom) -> Duration {
+pub(super) fn confirmed_after(symptom: Symptom) -> Duration {
     match symptom {
         Symptom::Fails => Duration::from_millis(500),
         Symptom::Slow => Duration::from_secs(10),
@@ -50,6 +50,9 @@ impl Findings {
             self.0.retain(|_, finding| finding.is_confirmed);
             return;
         };
+        let first_signs = BTreeMap::from_iter(
+            (diagnosis.keys()).filter_map(|key| Some((*key, self.first_sign(*key)?))),
+        );
         self.0.retain(|key @ (part, symptom), finding| {
             if began < finding.since
                 || diagnosis.contains_key(key)
@@ -69,7 +72,7 @@ impl Findings {
         for (key @ (part, symptom), cause) in &diagnosis {
             let new = Finding {
                 cause: String::new(),
-                since: now,
+                since: first_signs.get(key).copied().unwrap_or(now),
                 due_at: now,
                 is_confirmed: false,
                 is_evicted: false,
@@ -91,6 +94,21 @@ impl Findings {
                 finding.due_at = now + STILL_SLOW_AFTER;
             }
         }
+    }
+
+    /// When an earlier round showed most of a dataserver's failure: it was slow as a whole, and one of its links failed.
+    /// The times of a very slow server vary widely, so two rounds in a row may not find that all its links fail.
+    fn first_sign(&self, key: (Component, Symptom)) -> Option<Instant> {
+        let (Component::Dataserver(id), Symptom::Fails) = key else {
+            return None;
+        };
+        let slow = self.0.get(&(Component::Dataserver(id), Symptom::Slow))?;
+        let failed_links = self.0.iter().filter(|((part, symptom), _)| {
+            let is_own = matches!(part, Component::Link(from, to) if [from, to].contains(&&id));
+            is_own && *symptom == Symptom::Fails
+        });
+        let failed_at = failed_links.map(|(_, finding)| finding.since).min()?;
+        Some(failed_at.max(slow.since))
     }
 
     /// Drops the findings about other servers. Heartbeats explain those that are down.

@@ -1,6 +1,7 @@
 //! Decides which probes to run. Each dataserver gets a bounded number, whatever the size of the cluster and however many
 //! clients report trouble.
 
+use super::findings::confirmed_after;
 use super::{Findings, Symptom};
 use quarry_common::ids::ServerId;
 use quarry_common::map::Topology;
@@ -26,7 +27,8 @@ const TARGETS_MAX: usize = 4;
 /// The least time between a probe round that includes a server and the next one for this symptom.
 fn pause(symptom: Symptom) -> Duration {
     match symptom {
-        Symptom::Fails => Duration::from_millis(400),
+        // An earlier round could not confirm the failure, and would delay the one that can.
+        Symptom::Fails => confirmed_after(symptom),
         // Under load most probes are slow.
         Symptom::Slow => Duration::from_secs(10),
     }

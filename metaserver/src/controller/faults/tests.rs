@@ -61,6 +61,25 @@ impl Model {
         }
     }
 
+    fn round(&self, targets: &[ServerId]) -> ProbeRound {
+        let mut results = ProbeRound {
+            is_whole_cluster: targets.len() == self.map.topology.servers.len(),
+            ..ProbeRound::default()
+        };
+        for &from in targets {
+            results
+                .servers
+                .insert(from, Ok((self.probe(from), self.delay)));
+            results.links.extend(
+                targets
+                    .iter()
+                    .filter(|to| **to != from)
+                    .map(|to| ((from, *to), (self.link)(from.0, to.0))),
+            );
+        }
+        results
+    }
+
     fn carry_out(&mut self, job: &Job) {
         let (part, symptom) = match *job {
             Job::Server(id) => (
@@ -72,21 +91,7 @@ impl Model {
                 symptom_of_link(&(self.link)(from.0, to.0)),
             ),
             Job::Round(ref targets) => {
-                let mut results = ProbeRound {
-                    is_whole_cluster: targets.len() == self.map.topology.servers.len(),
-                    ..ProbeRound::default()
-                };
-                for &from in targets {
-                    results
-                        .servers
-                        .insert(from, Ok((self.probe(from), self.delay)));
-                    results.links.extend(
-                        targets
-                            .iter()
-                            .filter(|to| **to != from)
-                            .map(|to| ((from, *to), (self.link)(from.0, to.0))),
-                    );
-                }
+                let results = self.round(targets);
                 self.findings.handle(&results, self.now, self.now);
                 return self.schedule.handle_round_end(targets, self.now);
             }
@@ -180,6 +185,31 @@ fn faulty_servers_are_evicted_while_min_members_are_left() {
         model.link = |from, to| fails_if(from.max(to) > 2);
         assert_eq!(model.run(60).0, faulty);
     }
+}
+
+#[test]
+fn a_failure_is_confirmed_by_an_earlier_round_that_showed_most_of_it() {
+    let evicted_after = |first: fn(u32, u32) -> ProbeOutcome| {
+        let mut model = Model::new(3);
+        let failing: fn(u32, u32) -> ProbeOutcome = |from, to| fails_if(from == 3 || to == 3);
+        for link in [first, failing] {
+            model.link = link;
+            model.now += Duration::from_secs(1);
+            let results = model.round(&[1, 2, 3].map(ServerId));
+            model.findings.handle(&results, model.now, model.now);
+        }
+        model.findings.evictions(&model.map, |_| true).len()
+    };
+    let slow_with_a_broken_link = |from, to| match (from, to) {
+        (2, 3) => fails_if(true),
+        (3, _) | (_, 3) => took(300),
+        _ => took(1),
+    };
+    let slow = |from, to| took(if from == 3 || to == 3 { 300 } else { 1 });
+    let broken_link = |from, to| fails_if((from, to) == (2, 3));
+    assert_eq!(evicted_after(slow_with_a_broken_link), 1);
+    assert_eq!(evicted_after(slow), 0);
+    assert_eq!(evicted_after(broken_link), 0);
 }
 
 #[test]
