@@ -123,12 +123,21 @@ impl Nodes {
         peers
     }
 
+    /// Whether a writer has excluded a gateway twice more than the one that answers.
+    ///
+    /// Hadoop's writer uses only the first node, so it excludes the gateways in turn. HBase's log connects to all nodes,
+    /// and cannot write at all while one of them is down.
+    fn keeps_failing(&self, peer: &Peer, excluded: &[DatanodeInfo]) -> bool {
+        let failures = |peer| excluded.iter().filter(|node| is_at(node, peer)).count();
+        failures(peer) >= failures(&self.own) + 2
+    }
+
     /// Returns a pipeline of `len` nodes with as many different gateways as `candidates` has.
     ///
     /// A writer fails if it gets too few nodes, so gateways then repeat in turn. Any two neighbours still differ.
     fn fill(
-        &self,
         candidates: impl Iterator<Item = DatanodeInfo>,
+        departed: Option<&Peer>,
         len: usize,
         excluded: &[DatanodeInfo],
     ) -> Vec<DatanodeInfo> {
@@ -146,7 +155,7 @@ impl Nodes {
         }
         if distinct.len() == 1 {
             // It gets no data until this gateway stops, and is probably back by then.
-            distinct.extend(self.departed.as_ref().map(datanode_info));
+            distinct.extend(departed.map(datanode_info));
         }
         let mut nodes: Vec<DatanodeInfo> = Vec::with_capacity(len);
         for node in distinct.into_iter().cycle().take(len) {
@@ -160,7 +169,10 @@ impl Nodes {
     /// Returns the pipeline for a new block.
     pub fn pipeline(&self, excluded: &[DatanodeInfo], favored: &[String]) -> Vec<DatanodeInfo> {
         let live = self.candidates(excluded, favored).into_iter();
-        self.fill(live.map(datanode_info), PIPELINE_LEN, excluded)
+        let is_offered = |peer: &&Peer| !self.keeps_failing(peer, excluded);
+        let offered = live.filter(is_offered).map(datanode_info);
+        let departed = self.departed.as_ref().filter(is_offered);
+        Nodes::fill(offered, departed, PIPELINE_LEN, excluded)
     }
 
     /// Returns a pipeline that is `count` nodes longer than `existing`. The writer adopts the whole list, so stopped
@@ -175,8 +187,9 @@ impl Nodes {
         let kept = existing.iter().filter(is_live).cloned();
         let live = self.candidates(failed, &[]).into_iter().map(datanode_info);
         let restarting = existing.iter().chain(failed.last()).cloned();
-        self.fill(
+        Nodes::fill(
             kept.chain(live).chain(restarting),
+            self.departed.as_ref(),
             existing.len() + count,
             failed,
         )
@@ -337,6 +350,30 @@ mod tests {
         assert_eq!(named[1].id.ip_addr, "10.0.0.3");
         assert_eq!(named[1].location.as_deref(), Some("/r"));
         assert_eq!(hosts(&read("10.0.0.3", &[("x", 9)])), ["x", "h3", "x"]);
+    }
+
+    #[test]
+    fn a_writer_that_connects_to_all_nodes_soon_gets_only_living_ones() {
+        let all = nodes("10.0.0.9").live;
+        for count in 2..=all.len() {
+            for (living, listed) in (1..count).flat_map(|n| [(n, n), (n, count)]) {
+                let nodes = Nodes {
+                    live: all[..listed].into(),
+                    departed: (listed < count).then(|| all[living].clone()),
+                    ..nodes("10.0.0.9")
+                };
+                let is_dead = |node: &DatanodeInfo| all[living..].iter().any(|it| is_at(node, it));
+                let mut excluded = Vec::new();
+                while let Some(dead) = nodes.pipeline(&excluded, &[]).into_iter().find(is_dead) {
+                    excluded.push(dead);
+                    assert!(
+                        excluded.len() <= 2 * (count - living),
+                        "{living} of {count}"
+                    );
+                }
+                assert_eq!(nodes.pipeline(&excluded, &[]).len(), PIPELINE_LEN);
+            }
+        }
     }
 
     #[test]
