@@ -68,17 +68,17 @@ impl Frontends {
         Ok(started)
     }
 
-    /// Hands each mount to a new process.
-    pub fn take_over_mounts(drill: &Drill) -> Result<()> {
-        MOUNTS.iter().try_for_each(|(name, _)| {
-            drill.say(&format!("takeover of {name}"));
-            quarry_tests::run::ok(&mut admin::command(
-                drill,
-                user_of(name),
-                &format!("mount --takeover {name}"),
-            ))
-            .map(drop)
-        })
+    /// Hands a mount to a new process.
+    pub fn take_over(drill: &Drill, name: &str) -> Result<()> {
+        drill.say(&format!("takeover of {name}"));
+        let words = format!("mount --takeover {name}");
+        quarry_tests::run::ok(&mut admin::command(drill, user_of(name), &words)).map(drop)
+    }
+
+    /// The name and the process id of the S3 gateway, the HDFS gateway and one NBD gateway.
+    pub fn gateway_pids(&self) -> Vec<(String, u32)> {
+        let names = ["s3", "hdfs", "nbd"].map(String::from).into_iter();
+        names.zip(self.gateways.iter().map(Child::id)).collect()
     }
 
     /// Kills the process that serves a mount, and waits until its successor answers.
@@ -110,12 +110,16 @@ impl Frontends {
     }
 
     fn server(&self, name: &str) -> Result<Pid> {
+        Pid::from_raw(self.mount_pid(name)?.try_into()?).context("no process")
+    }
+
+    /// The id of the process that serves a mount.
+    pub fn mount_pid(&self, name: &str) -> Result<u32> {
         let mount = self
             .mounts
             .iter()
             .find(|mount| mount.path().ends_with(name));
-        let pid = mount.and_then(Mount::pid).context("no such mount")?;
-        Pid::from_raw(pid.try_into()?).context("no process")
+        mount.and_then(Mount::pid).context("no such mount")
     }
 }
 

@@ -13,6 +13,7 @@ mod racing;
 mod restore;
 mod rounds;
 mod shape;
+mod soak;
 mod verdict;
 mod workers;
 
@@ -39,6 +40,7 @@ struct Thrasher<'a> {
     border: Workers,
     /// Follows the tree with `quarry watch`.
     replica: Workers,
+    soak: Option<soak::Soak>,
     drill: &'a mut Drill,
     shape: Shape,
 }
@@ -80,6 +82,7 @@ fn run(shape: Shape, test: impl FnOnce(&mut Drill) -> Result<()>) -> Result<()> 
 fn thrash(drill: &mut Drill, shape: Shape, duration: Duration, rounds: &[Round]) -> Result<()> {
     let baseline = verdict::Stored::measure(drill)?;
     let frontends = Frontends::start(drill)?;
+    let soak = soak::Soak::start(drill, &frontends)?;
     let standby = mirror::Standby::start(drill)?;
     let workers = Workers::start(drill, shape)?;
     let mut thrasher = Thrasher {
@@ -88,6 +91,7 @@ fn thrash(drill: &mut Drill, shape: Shape, duration: Duration, rounds: &[Round])
         border: workers.start_another(drill, shape, "border")?,
         replica: workers.start_another(drill, shape, "replica")?,
         workers,
+        soak,
         drill,
         shape,
     };
@@ -102,7 +106,8 @@ fn thrash(drill: &mut Drill, shape: Shape, duration: Duration, rounds: &[Round])
     thrasher.replica.ask("verify")?;
     thrasher.standby.verify(thrasher.drill)?;
     admin::run(thrasher.drill, "mirror forget /tree")?;
-    thrasher.check_the_end(baseline)
+    thrasher.check_the_end(baseline)?;
+    (thrasher.soak.iter()).try_for_each(|soak| soak.check(thrasher.drill))
 }
 
 /// Copies the logs of all processes, and the cluster's status, to the directory `out`.

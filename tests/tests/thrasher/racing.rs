@@ -105,7 +105,9 @@ impl Racing<'_> {
                 sleep(pause);
                 self.frontends.signal(mount, Signal::CONT).map(drop)
             }
-            Round::Takeover => Frontends::take_over_mounts(drill),
+            Round::Takeover => {
+                (MOUNTS.iter()).try_for_each(|(name, _)| Frontends::take_over(drill, name))
+            }
             Round::FullQuota => {
                 // The racers reach this limit within moments.
                 let used = admin::json(drill, "quota get /")?["quotas"][0]["bytes_used"].as_u64();

@@ -85,10 +85,14 @@ impl Thrasher<'_> {
         let end = Instant::now() + duration;
         loop {
             let mut deck = rounds.to_vec();
+            deck.retain(|round| self.can_play(*round));
             deck.shuffle(&mut self.drill.random);
             for round in deck.into_iter().rev().take_while(|_| Instant::now() < end) {
                 self.standby.keep_running(self.drill)?;
                 self.play(round)?;
+                if let Some(soak) = &mut self.soak {
+                    soak.sample(self.drill)?;
+                }
             }
             self.fail_the_mirror()?;
             if Instant::now() >= end {
@@ -114,7 +118,9 @@ impl Thrasher<'_> {
             Round::Servers => {
                 let fault = faults::of_a_dataserver(self.drill);
                 self.during(&fault, |this| {
-                    Frontends::take_over_mounts(this.drill)?;
+                    for mount in this.restartable_mounts() {
+                        Frontends::take_over(this.drill, mount)?;
+                    }
                     this.fail_a_metaserver()
                 })?;
             }
@@ -135,7 +141,7 @@ impl Thrasher<'_> {
                 self.frontends = Frontends::start(self.drill)?;
             }
             Round::MountCrash => {
-                for (mount, _) in MOUNTS {
+                for mount in self.restartable_mounts() {
                     self.sleep(0.0..1.0);
                     self.frontends.crash(self.drill, mount)?;
                 }
@@ -161,6 +167,11 @@ impl Thrasher<'_> {
         self.border.ask("cross").map(drop)
     }
 
+    fn restartable_mounts(&self) -> Vec<&'static str> {
+        let names = MOUNTS.into_iter().map(|(name, _)| name);
+        names.filter(|name| !self.spares(name)).collect()
+    }
+
     pub fn sleep(&mut self, seconds: Range<f64>) {
         std::thread::sleep(Duration::from_secs_f64(
             self.drill.random.random_range(seconds),
@@ -172,9 +183,10 @@ impl Thrasher<'_> {
         fault: &Fault,
         action: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
-        let injected = self.drill.inject(fault)?;
+        let fault = self.soften(fault);
+        let injected = self.drill.inject(&fault)?;
         action(self)?;
-        self.drill.heal(fault, injected)
+        self.drill.heal(&fault, injected)
     }
 
     pub fn inject_for(&mut self, fault: &Fault, seconds: Range<f64>) -> Result<()> {
@@ -191,8 +203,9 @@ impl Thrasher<'_> {
     }
 
     fn replace_a_drive(&mut self) -> Result<()> {
+        let mut servers = self.drill.dataservers();
+        servers.retain(|server| !self.spares(server));
         let drill = &mut *self.drill;
-        let servers = drill.dataservers();
         let server = servers.choose(&mut drill.random).context("no dataserver")?;
         let disks = drill.disks_of(server);
         let disk = disks.choose(&mut drill.random).context("no disk")?;
