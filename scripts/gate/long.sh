@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # The implementation of `scripts/test.sh --long [--again] [AREA...]`. Without an area it runs everything, and says whether
-# the commit can be released. What has passed is remembered for the contents of the checkout, and is not run again.
+# the commit can be released. What has passed is remembered for the code in the checkout, and is not run again.
+# After an edit to a page, only the step `manual` runs again.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 # shellcheck source=scripts/env.sh
@@ -23,7 +24,7 @@ declare -A tests=(
   [volumes]='^(drills::)?(nbd|volumes)::'
 )
 # The steps that are not Rust tests, in their order, and the area of each.
-steps=(gate:gate lints:api api:api seeds:simulation tests: programs:mount package:package)
+steps=(gate:gate lints:api api:api seeds:simulation tests: programs:mount package:package soak:soak manual:manual)
 areas=$(printf '%s\n' "${!tests[@]}" "${steps[@]#*:}" other | sort -u | xargs)
 
 refuse() {
@@ -31,13 +32,25 @@ refuse() {
   exit 2
 }
 
-# Prints the id that the checkout's contents would have as a commit's tree.
+# Prints the id that the checkout's contents would have as a commit's tree, without the paths in the arguments.
 contents() (
   scratch=$(mktemp -d)
   trap 'rm -rf "$scratch"' EXIT
   export GIT_INDEX_FILE=$scratch/index
-  git read-tree HEAD && git add --all && git write-tree
+  git read-tree HEAD && git add --all && { [ $# = 0 ] || git rm -qrf --cached -- "$@"; } && git write-tree
 )
+code() { contents README.md docs; }
+
+# Repeats the checks that read the pages, unless all steps have seen the present ones.
+check_manual() {
+  if [ -z "$named" ] && ! grep -qvx "$tree" "$state/trees"; then return; fi
+  scripts/test.sh --filterset "$(scripts/gate/tier.sh manual)" || return
+  if has_changed docs/connect/library.md; then scripts/gate/slow-lints.sh || return; fi
+  if has_changed docs/operate/deploying.md; then scripts/test-package.sh; fi
+}
+
+# Whether the steps have seen more than one version of a page.
+has_changed() { [ "$(sed "s|$|:$1|" "$state/trees" | xargs git rev-parse | sort -u | wc -l)" != 1 ]; }
 
 # Prints the filter of the selected tests that have not passed yet.
 remaining_tests() {
@@ -66,6 +79,8 @@ run_step() {
         QUARRY_BINARY=$CARGO_TARGET_DIR/debug/quarry QUARRY_PROGRAMS=short scripts/programs.sh git sqlite tar takeovers
       ;;
     package) scripts/test-package.sh ;;
+    soak) scripts/thrash.sh --soak 1 ;;
+    manual) check_manual ;;
   esac
 }
 
@@ -90,9 +105,9 @@ done
 named=${selected[*]}
 [ -n "$named" ] || read -ra selected <<<"$areas"
 unshare --mount --net true 2>/dev/null || refuse "--long needs root, for namespaces and loop devices"
-tree=$(contents) || refuse "--long needs a git clone"
+code=$(code) || refuse "--long needs a git clone"
 
-state=$quarry_cache/long/$tree
+state=$quarry_cache/long/$code
 if $again; then rm -rf "$state"; fi
 mkdir -p "$state"
 touch "$state" "$state/tests" "$state/steps"
@@ -104,16 +119,22 @@ trap 'echo "interrupted: the same command continues from here" >&2; exit 130' IN
 summary=() failed=()
 for entry in "${steps[@]}"; do
   is_selected "$entry" || continue
-  step=${entry%:*} outcome=passed SECONDS=0
-  if grep -qx "passed $step" "$state/steps"; then
-    summary+=("$step: passed earlier")
+  step=${entry%:*} outcome=passed SECONDS=0 tree=$(contents)
+  key=$step
+  [ "$step" != manual ] || key+=@$tree
+  earlier=$(awk -v key="$key" '$1 == "passed" && $NF == key { print $2 }' "$state/steps")
+  if [ -n "$earlier" ]; then
+    summary+=("$step: passed earlier, after $earlier s")
     continue
   fi
   echo "== $step" >&2
+  echo "$tree" >>"$state/trees"
   run_step "$step" || { outcome=failed && failed+=("$step"); }
-  [ "$(contents)" = "$tree" ] || refuse "the checkout has changed during the run, so there is no verdict"
+  [ "$(code)" = "$code" ] || refuse "the code has changed during the run, so there is no verdict"
+  contents >>"$state/trees"
+  [ "$step" != manual ] || [ "$(contents)" = "$tree" ] || refuse "a page has changed during its tests, so there is no verdict"
   # Tests are recorded one by one.
-  [ "$step" = tests ] || echo "$outcome $step" >>"$state/steps"
+  [ "$step" = tests ] || echo "$outcome $SECONDS $key" >>"$state/steps"
   summary+=("$step: $outcome after $SECONDS s")
 done
 

@@ -17,8 +17,15 @@ cluster='binary(cluster) or binary(thrasher) or binary_id(quarry-tests)
   or package(quarry-dataserver) and test(/^disk::tests::(mounts|power)::|an_unmounted_directory_is_skipped/)
   or package(quarry-common) and test(once_a_full_socket_has_space)'
 
+# The tests of any tier that read the manual. A new one has `manual` or `runbook` in its name.
+manual='test(/manual|runbook|documented/) or package(quarry-monitor) or package(quarry-cli) and test(/^(examples|reference|versions)::/)
+  or test(/attachments::/) or binary(cluster) and (
+  test(/^(python|storage::retirement)::|^nbd::.*restart|^platform::.*(kubernetes_guards|nfs_and_samba)/)
+)'
+
 case $1 in
   quick) echo "not ($cluster) and not ($long)" ;;
   cluster) echo "($cluster) and not ($long)" ;;
   long) echo "$long" ;;
+  manual) echo "$manual" ;;
 esac
