@@ -84,7 +84,6 @@ impl Soak {
                 growing.extend((!is_level(medians, slack)).then_some(line));
             }
         }
-        ensure!(growing.is_empty(), "usage still grows: {growing:#?}");
         admin::eventually(|| {
             let now = metadata_len(drill)?;
             let initial = self.initial_metadata;
@@ -92,7 +91,9 @@ impl Soak {
             ensure!(now <= initial + METADATA_SLACK, line);
             drill.say(&line);
             Ok(())
-        })
+        })?;
+        ensure!(growing.is_empty(), "usage still grows: {growing:#?}");
+        Ok(())
     }
 }
 
