@@ -33,6 +33,32 @@ quarry_rust() {
   . "$HOME/.cargo/env"
 }
 
+# Makes Cargo and these scripts build for the Debian architecture $1. If that is not this machine's, CARGO_BUILD_TARGET names
+# it, and the array quarry_emulator is the command that runs its programs.
+# shellcheck disable=SC2034
+quarry_target() {
+  local native target=aarch64-unknown-linux-gnu version=1.94.0
+  local root=$quarry_cache/tools/rust-arm64-$version
+  native=$(dpkg --print-architecture)
+  quarry_emulator=()
+  [ "$1" != "$native" ] || return 0
+  [ "$native $1" = 'amd64 arm64' ] || { echo "cannot build for '$1' on $native: only for arm64 on amd64" >&2 && exit 2; }
+  quarry_install g++-aarch64-linux-gnu qemu-user
+  quarry_rust
+  if ! [ -d "$(rustc --print target-libdir --target $target)" ]; then
+    if command -v micromamba >/dev/null; then
+      # A standard library works only with the compiler that built it.
+      [ -x "$root/bin/rustc" ] || micromamba create -q -y -p "$root" -c conda-forge --no-deps \
+        {rust,rust-std-x86_64-unknown-linux-gnu,rust-std-$target}=$version >&2
+      export PATH=$root/bin:$PATH
+    else
+      rustup target add $target >&2
+    fi
+  fi
+  export CARGO_BUILD_TARGET=$target CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
+  quarry_emulator=(qemu-aarch64 -L /usr/aarch64-linux-gnu)
+}
+
 # Everything that a build needs.
 quarry_build_setup() {
   quarry_install gcc g++ make libclang-dev git rsync ca-certificates tzdata

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Builds a Debian package and a tarball, and prints their paths.
 #
-#   scripts/package.sh [--binary FILE] [--out DIR]
+#   scripts/package.sh [--arch ARCH] [--binary FILE] [--out DIR]
 #
+#   --arch ARCH     Debian's name of the architecture (default: this machine's). An amd64 machine also builds for arm64.
 #   --binary FILE   package this binary instead of building one with scripts/build-dist.sh
 #   --out DIR       write the two files here (default: ~/.cache/quarry/packages)
 #
@@ -12,10 +13,11 @@ umask 022
 usage() { sed -n '2,/^set /s/^# \?//p' "${BASH_SOURCE[0]}" >&2 && exit "$1"; }
 fail() { echo "package: $*" >&2 && exit 1; }
 
-binary='' out=''
+architecture='' binary='' out=''
 while [ $# -gt 0 ]; do
   case $1 in
-    --binary=* | --out=*) set -- "${1%%=*}" "${1#*=}" "${@:2}" && continue ;;
+    --arch=* | --binary=* | --out=*) set -- "${1%%=*}" "${1#*=}" "${@:2}" && continue ;;
+    --arch) architecture=${2:?--arch needs an architecture} ;;
     --binary) binary=$(realpath -m -- "${2:?--binary needs a file}") ;;
     --out) out=$(realpath -m -- "${2:?--out needs a directory}") ;;
     -h | --help) usage 0 ;;
@@ -27,9 +29,12 @@ cd "$(dirname "$0")/.."
 # shellcheck source=scripts/env.sh
 . scripts/env.sh
 out=${out:-$quarry_cache/packages}
+architecture=${architecture:-$(dpkg --print-architecture)}
 
 # Debian has an unrelated package named quarry, with which apt would replace ours.
 name=quarry-fs
+
+run() { "${quarry_emulator[@]}" "$@"; }
 
 # Installs what both formats contain into the directory $1, for a system on which it will be the prefix $2.
 install_tree() {
@@ -46,7 +51,7 @@ install_tree() {
   install -D -m 644 packaging/systemd/sysusers.conf "$tree/lib/sysusers.d/quarry.conf"
   install -D -m 644 packaging/systemd/sysctl.conf "$tree/lib/sysctl.d/30-quarry.conf"
 
-  "$work/quarry" man-pages "$tree/share/man/man1" >/dev/null
+  run "$work/quarry" man-pages "$tree/share/man/man1" >/dev/null
   install -m 644 packaging/man/mount.quarry.8 "$tree/share/man/man8"
   gzip -9nr "$tree/share/man"
   ln -s mount.quarry.8.gz "$tree/share/man/man8/mount.fuse.quarry.8.gz"
@@ -64,12 +69,13 @@ install_tree() {
   gzip -9n <"$work/licences" >"$tree/share/doc/$name/third-party-licences.gz"
 }
 
-completions() { "$work/quarry" completions "$1" | install -D -m 644 /dev/stdin "$2"; }
+completions() { run "$work/quarry" completions "$1" | install -D -m 644 /dev/stdin "$2"; }
 
-# Prints the Debian packages of the shared libraries that the binary needs.
+# Prints the Debian packages of the shared libraries that the binary needs. The cross compiler's copies have other names.
 libraries() {
   : >"$work/debian/control"
-  (cd "$work" && dpkg-shlibdeps --warnings=0 -O "debian/$name/usr/bin/quarry") | sed -n 's/^shlibs:Depends=//p'
+  (cd "$work" && DEB_HOST_ARCH=$architecture dpkg-shlibdeps --warnings=0 "-l/usr/$system/lib" -O "debian/$name/usr/bin/quarry") |
+    sed -n 's/-arm64-cross\|:arm64//g; s/^shlibs:Depends=//p'
 }
 
 build_deb() {
@@ -109,33 +115,35 @@ build_tarball() {
     --owner=0 --group=0 --numeric-owner "$top"
 }
 
+quarry_target "$architecture"
 quarry_install binutils dpkg-dev python3
 quarry_rust
 if [ -z "$binary" ]; then
-  binary=$(scripts/build-dist.sh)
+  binary=$(scripts/build-dist.sh --arch "$architecture")
   scripts/package/check-binary.sh "$binary"
 fi
 { [ -f "$binary" ] && [ -x "$binary" ]; } || fail "$binary is not an executable file"
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
-[ "$("$binary" --version)" = "quarry $version" ] || fail "$binary is not quarry $version, the version of this checkout"
+[ "$(run "$binary" --version)" = "quarry $version" ] ||
+  fail "$binary is not quarry $version, the version of this checkout, for $architecture"
 for command in 'cluster install' 'gateway hdfs' mount; do
   # shellcheck disable=SC2086
-  "$binary" help $command >/dev/null 2>&1 || fail "$binary lacks 'quarry $command': build it with the default features"
+  run "$binary" help $command >/dev/null 2>&1 || fail "$binary lacks 'quarry $command': build it with the default features"
 done
-architecture=$(dpkg --print-architecture)
+system=$(dpkg-architecture --host-arch "$architecture" --query DEB_HOST_GNU_TYPE 2>/dev/null)
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "${QUARRY_CHECKOUT:-.}" log -1 --format=%ct 2>/dev/null || date +%s)}
 export SOURCE_DATE_EPOCH
 
 mkdir -p "$out"
 work=$(mktemp -d "$out/.work.XXXXXX")
 trap 'rm -rf "$work"' EXIT
-strip --remove-section=.comment --remove-section=.note -o "$work/quarry" "$binary"
-objcopy --only-keep-debug "$binary" "$work/quarry.debug"
-objcopy --add-gnu-debuglink="$work/quarry.debug" "$work/quarry"
-cargo metadata --locked --format-version 1 --filter-platform "$(rustc --print host-tuple)" |
+"$system-strip" --remove-section=.comment --remove-section=.note -o "$work/quarry" "$binary"
+"$system-objcopy" --only-keep-debug "$binary" "$work/quarry.debug"
+"$system-objcopy" --add-gnu-debuglink="$work/quarry.debug" "$work/quarry"
+cargo metadata --locked --format-version 1 --filter-platform "${CARGO_BUILD_TARGET:-$(rustc --print host-tuple)}" |
   python3 scripts/package/licences.py >"$work/licences"
 
-deb=${name}_${version}_$architecture.deb tarball=quarry-$version-linux-$(uname -m).tar.gz
+deb=${name}_${version}_$architecture.deb tarball=quarry-$version-linux-${system%%-*}.tar.gz
 build_deb "$work/$deb"
 build_tarball "$work/$tarball"
 mv "$work/$deb" "$work/$tarball" "$out"

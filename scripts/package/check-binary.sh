@@ -10,15 +10,17 @@ glibc_max=2.34
 status=0
 refuse() { echo "check-binary: $*" >&2 && status=1; }
 
+tools=''
+if [[ $(readelf --file-header "$1") == *AArch64* ]]; then tools=aarch64-linux-gnu-; fi
 stripped=$(mktemp)
 trap 'rm -f "$stripped"' EXIT
-strip -o "$stripped" "$1"
+"${tools}strip" -o "$stripped" "$1"
 size=$(stat --format %s "$stripped")
 ((size <= size_max)) || refuse "$1 has $size bytes when stripped, and the limit is $size_max"
 if grep -q QUARRY_TEST_ "$stripped"; then refuse "$1 contains test hooks: build it without debug assertions"; fi
 [ "${2:-}" != --local ] || exit $status
 
-headers=$(objdump --private-headers "$stripped")
+headers=$("${tools}objdump" --private-headers "$stripped")
 libraries=$(awk '$1 == "NEEDED" && $2 !~ /^(lib(c|m|gcc_s)\.so|ld-linux)/ { printf " %s", $2 }' <<<"$headers")
 [ -z "$libraries" ] || refuse "$1 needs shared libraries that other systems may lack:$libraries"
 glibc=$({ grep -oP 'GLIBC_\K[0-9.]+' <<<"$headers" && echo $glibc_max; } | sort -V | tail -1)

@@ -22,4 +22,4 @@ group() { files | grep -vE "$unused" | grep "$select" "$cold"; }
 
 if number=$(group | grep -nxF -- "${!#}" | cut -d: -f1) && ((number % part_len == 1)); then
   group | sed -n "$number,+$((part_len - 1))s/.*/#include \"&\"/p"
-fi | "${compiler[@]}" "${@:1:$#-1}" "$level" -w -x c++ -
+fi | "${compiler[@]}" "${@:1:$#-1}" "${QUARRY_CXX_LEVEL:-$level}" -w -x c++ -

@@ -3,6 +3,7 @@
 #
 # It takes conda-forge's build where micromamba is present, and otherwise compiles the source of the crate librocksdb-sys.
 # QUARRY_ROCKSDB=source always compiles. The crate itself would do that again for every profile and target directory.
+# QUARRY_ROCKSDB=unoptimized compiles it faster, for a short test. For another CARGO_BUILD_TARGET it is always compiled.
 #
 # The crate links -lstdc++ and searches this directory first. So libstdc++.so here is a linker script that names the
 # static C++ library, and whatever else the archive needs.
@@ -10,17 +11,20 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/env.sh
 version=$(sed -n '/^name = "librocksdb-sys"$/{n;s/version = "\(.*\)"/\1/p}' Cargo.lock)
-lib=$quarry_cache/rocksdb-$version
+target=${CARGO_BUILD_TARGET:-}
+tools=${target:+${target/-unknown/}-}
+lib=$quarry_cache/rocksdb-$version${target:+-$target}
 work=$quarry_cache/rocksdb-build
 case ${QUARRY_ROCKSDB:-} in
   '') origins=(conda source) ;;
   source) origins=(source) ;;
-  *) echo "invalid QUARRY_ROCKSDB '$QUARRY_ROCKSDB': expected 'source' or nothing" >&2; exit 2 ;;
+  unoptimized) origins=(unoptimized source) ;;
+  *) echo "invalid QUARRY_ROCKSDB '$QUARRY_ROCKSDB': expected 'source', 'unoptimized' or nothing" >&2; exit 2 ;;
 esac
 
 # This build needs a newer C++ library than Debian's, and three codecs that Quarry never selects.
 from_conda() {
-  command -v micromamba >/dev/null || return 1
+  [ -z "$target" ] && command -v micromamba >/dev/null || return 1
   echo "downloading RocksDB ${version#*+}, once for this machine" >&2
   local platform=64
   [ "$(uname -m)" = x86_64 ] || platform=$(uname -m)
@@ -38,12 +42,14 @@ from_source() {
   echo "compiling RocksDB ${version#*+}, once for this machine (five to ten minutes on two cores)" >&2
   # Without debug information: every test is linked with it, in a fraction of the time and the space.
   env -u ROCKSDB_LIB_DIR -u ROCKSDB_STATIC CARGO_PROFILE_RELEASE_DEBUG=false \
-    QUARRY_CXX="${CXX:-c++}" CXX="$PWD/scripts/setup/rocksdb-c++.sh" \
+    QUARRY_CXX="${CXX:-${tools}g++}" CXX="$PWD/scripts/setup/rocksdb-c++.sh" \
     cargo build --locked --release -p librocksdb-sys --target-dir "$work/target" &&
-    cp "$work"/target/release/build/*/out/librocksdb.a "$work/lib" &&
-    cc -O2 -fPIC -c scripts/setup/arc4random.c -o "$work/lib/arc4random.o" &&
+    cp "$work/target/$target"/release/build/*/out/librocksdb.a "$work/lib" &&
+    "${tools}gcc" -O2 -fPIC -c scripts/setup/arc4random.c -o "$work/lib/arc4random.o" &&
     echo 'GROUP(-l:arc4random.o -l:libstdc++.a AS_NEEDED(-lm))' >"$work/lib/libstdc++.so"
 }
+
+from_unoptimized() { QUARRY_CXX_LEVEL=-O0 from_source; }
 
 mkdir -p "$quarry_cache"
 exec 9>"$quarry_cache/rocksdb.lock"
