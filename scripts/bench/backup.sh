@@ -2,13 +2,13 @@
 # Backups beside those of restic, of one tree in one run: the first, the second after 1 % of the files changed, a restore, and the room that
 # both take. restic reads a mount of the same cluster, and the same tree on the local disk. As root, in a cluster of its own.
 #
-#   scripts/bench/backup.sh [TREE]     default: /usr/share and /usr/lib/x86_64-linux-gnu
+#   scripts/bench/backup.sh [TREE]     default: /usr/share and /usr/lib/ARCH-linux-gnu
 #
 # QUARRY_BENCH_DIR: where everything goes (default: /var/tmp).
 # QUARRY_BINARY names the quarry to use instead of a release build.
 set -euo pipefail
 trees=("$@")
-[ $# -gt 0 ] || trees=(/usr/share /usr/lib/x86_64-linux-gnu)
+[ $# -gt 0 ] || trees=(/usr/share "/usr/lib/$(uname -m)-linux-gnu")
 cd "$(dirname "$0")/../.."
 . scripts/env.sh
 quarry_build_setup

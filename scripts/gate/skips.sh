@@ -21,6 +21,9 @@ fi
 if [ "$(uname -m)" != x86_64 ] || grep -qw amx_tile /proc/cpuinfo; then
   echo "linux_6_1 needs an x86-64 processor without AMX"
 fi
+if [ "$(uname -m)" != x86_64 ]; then
+  printf 'platform::long::%s needs User-Mode Linux, on x86-64\n' encrypted_disks nfs_and_samba
+fi
 
 # The test needs 4 %, and other tests take some space meanwhile.
 read -r free total < <(stat --file-system --format '%a %b' "${TMPDIR:-/tmp}")
