@@ -1,0 +1,58 @@
+#!/usr/bin/env bash
+# Tests the arm64 binary under QEMU's user-mode emulation. Needs root on an x86-64 machine.
+#
+#   scripts/test-arm64.sh [--binary FILE] [--native FILE]
+#
+#   --binary FILE   the arm64 binary (default: an unoptimized build)
+#   --native FILE   the x86-64 binary, used as a client (default: that of the other tests)
+#
+# Emulated servers store a tree for a client of each architecture, and open the stored cluster of every release.
+# Commands that start the binary again, such as `quarry mount`, cannot run in this emulation.
+# On a busy machine, the emulated servers miss their deadlines.
+set -euo pipefail
+usage() { sed -n '2,/^set /s/^# \?//p' "${BASH_SOURCE[0]}" >&2 && exit "$1"; }
+fail() { echo "test-arm64: $*" >&2 && exit 1; }
+
+binary='' native=''
+while [ $# -gt 0 ]; do
+  case $1 in
+    --binary) binary=$(realpath -e -- "${2:?--binary needs a file}") ;;
+    --native) native=$(realpath -e -- "${2:?--native needs a file}") ;;
+    -h | --help) usage 0 ;;
+    *) usage 2 ;;
+  esac
+  shift 2
+done
+[ "$(id -u) $(uname -m)" = '0 x86_64' ] || fail "this test needs root on an x86-64 machine"
+cd "$(dirname "$0")/.."
+# shellcheck source=scripts/env.sh
+. scripts/env.sh
+
+quarry_install curl faketime iproute2 jq python3
+if [ -z "$native" ]; then
+  scripts/at-fixed-path.sh scripts/setup/for-tests.sh binary
+  native=$CARGO_TARGET_DIR/debug/quarry
+fi
+quarry_target arm64
+if [ -z "$binary" ]; then
+  # The profile's level applies to C code. The compiler's flag also overrides the levels of single crates.
+  QUARRY_ROCKSDB=unoptimized CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_OPT_LEVEL=0 \
+    CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUSTFLAGS='-C opt-level=0' RUSTC_WRAPPER=$PWD/scripts/rustc/emulated.sh \
+    scripts/at-fixed-path.sh cargo build --locked -p quarry-cli
+  binary=$CARGO_TARGET_DIR/$CARGO_BUILD_TARGET/debug/quarry
+fi
+
+# The fixtures need a clock that is set back. Private package lists leave this machine's architectures as they are.
+faketime=$quarry_cache/tools/libfaketime-arm64
+[ -d "$faketime/usr" ] || (
+  mkdir -p "$faketime/partial"
+  cd "$faketime"
+  options=(-qq -o APT::Architecture=arm64 -o APT::Architectures=arm64 -o "Dir::State::Lists=$PWD" -o "Dir::Cache=$PWD")
+  apt-get "${options[@]}" update
+  apt-get "${options[@]}" download libfaketime
+  dpkg-deb --extract libfaketime_*.deb .
+)
+
+# The namespaces provide the ports and the path that the fixtures name, and end all processes with the script.
+exec timeout --foreground --verbose --signal KILL 1h unshare --mount --net --pid --kill-child --mount-proc scripts/package/emulated.sh \
+  "$native" "$faketime/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1" "${quarry_emulator[@]}" "$binary"
