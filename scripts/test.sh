@@ -7,8 +7,8 @@
 #                                       whole-system test and the documentation's examples; needs root
 #   scripts/test.sh --long              everything that a release must pass, with a verdict: the gate, the Rust API, 200 new
 #                                       simulation seeds, the long tier, real programs, the package and a soak; needs root
-#   scripts/test.sh --long AREA...      a part of that: api backup cli data gate hdfs kubernetes manual metadata mount operations
-#                                       other package s3 simulation soak thrasher upgrade volumes
+#   scripts/test.sh --long AREA...      a part of that: api arm64 backup cli data gate hdfs kubernetes manual metadata mount
+#                                       operations other package s3 simulation soak thrasher upgrade volumes
 #                                       Both skip what has passed on the same code, unless --again is given.
 #   scripts/test.sh --full              --long --again, with more fuzzing
 #   scripts/test.sh -p CRATE [FILTER]   the tests of one crate, such as -p quarry-common placement

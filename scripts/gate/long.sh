@@ -24,7 +24,7 @@ declare -A tests=(
   [volumes]='^(drills::)?(nbd|volumes)::'
 )
 # The steps that are not Rust tests, in their order, and the area of each.
-steps=(gate:gate lints:api api:api seeds:simulation tests: programs:mount package:package soak:soak manual:manual)
+steps=(gate:gate lints:api api:api seeds:simulation tests: programs:mount package:package arm64:arm64 soak:soak manual:manual)
 areas=$(printf '%s\n' "${!tests[@]}" "${steps[@]#*:}" other | sort -u | xargs)
 
 refuse() {
@@ -79,6 +79,7 @@ run_step() {
         QUARRY_BINARY=$CARGO_TARGET_DIR/debug/quarry QUARRY_PROGRAMS=short scripts/programs.sh git sqlite tar takeovers
       ;;
     package) scripts/test-package.sh ;;
+    arm64) [ "$(uname -m)" != x86_64 ] || scripts/test-arm64.sh ;;
     soak) scripts/thrash.sh --soak 1 ;;
     manual) check_manual ;;
   esac
