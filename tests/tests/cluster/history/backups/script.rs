@@ -98,7 +98,11 @@ pub fn compare_on_damaged_repositories(world: &World) -> Result<()> {
     let intact = world.at("intact")?;
     let first = back_up(world, &intact)?;
     let mut outcomes = BTreeSet::new();
-    for round in 0..ROUNDS {
+    for round in 0..5 * ROUNDS {
+        // Each repository has its own key and therefore other objects, so the seeds do not fix the outcomes.
+        if round >= ROUNDS && outcomes.len() == 3 {
+            break;
+        }
         let mut random = SmallRng::seed_from_u64(round);
         let scratch = tempfile::tempdir_in(&world.scratch)?;
         let [repository, by_quarry, by_script] =
