@@ -40,8 +40,7 @@ def test_a_cache_of_half_the_data_hits_almost_half(mount, tmp_path, shuffled):
             random.Random(seed).shuffle(order)
         rates.append(hit_rate(mount, f"{tmp_path}/cache:{size}", order))
     print(rates)
-    # A miss stores whole blocks, so a read of the first pass can hit what an overlapping one has just stored.
-    assert rates[0] < 0.01 and min(rates[1:]) >= 0.45
+    assert rates[0] == 0 and min(rates[1:]) >= 0.45
     assert int(run("du", "-sB1", tmp_path / "cache").split()[0]) < size * 1.1
 
 
