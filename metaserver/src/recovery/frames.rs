@@ -31,7 +31,7 @@ const PAYLOAD_LEN_MAX: usize = 4 * MESSAGE_LEN_MAX;
 /// A kind of file.
 pub(crate) struct Kind {
     pub magic: [u8; 4],
-    /// What messages call a file of this kind.
+    /// The name of this kind of file in messages.
     pub noun: &'static str,
     /// The advice for a damaged file.
     pub remedy: &'static str,

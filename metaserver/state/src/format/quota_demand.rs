@@ -59,7 +59,7 @@ impl Unit {
 pub struct Demand {
     /// The directory with the quota.
     pub dir: InodeId,
-    /// What messages call the directory.
+    /// The name of the directory in messages.
     pub name: String,
     /// The limit.
     pub unit: Unit,
