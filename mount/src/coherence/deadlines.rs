@@ -25,8 +25,9 @@ pub const LOCKED_PAGE: Duration = Duration::from_millis(30);
 /// applied the sizes that it was sent before this time.
 pub const FILE_LOCK: Duration = Duration::from_millis(50);
 
-/// How long a growth waits for proof that a local truncation has returned. That may first need a probe without the lock.
-pub const TRUNCATION_REPLY: Duration = FILE_LOCK.saturating_mul(2);
+/// How long a growth waits for proof that a local truncation has returned. That may first need two rounds of a probe
+/// without the lock, because the first one still allows for earlier replies.
+pub const TRUNCATION_REPLY: Duration = FILE_LOCK.saturating_mul(3);
 
 /// How long a probe keeps the file's lock, and a call waits for a probe. Its path leads through the root, which may be
 /// locked or in a shard that is down.

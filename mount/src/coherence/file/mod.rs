@@ -11,6 +11,7 @@
 //!
 //! An event only records what has happened. Each kind of work then advances as far as the state allows.
 
+mod direct_reply;
 mod invalidation;
 mod messages;
 mod probe;
@@ -51,6 +52,7 @@ pub struct FileState {
     size_bound: u64,
     /// The last `setattr` reply, until the file's lock has changed hands.
     unconfirmed: Option<Box<setattr::SizeReply>>,
+    direct_reply: Option<Box<direct_reply::DirectReply>>,
     padding: DatedRanges,
     /// The pages that were read since `has_dropped` was set.
     refilled: DatedRanges,
@@ -267,6 +269,7 @@ impl Step<'_> {
             Event::TruncationBegun(call) => self.begin_truncation(call),
             Event::AttributesSet(call, result) => self.handle_attributes_set(call, result),
             Event::Ended(call) => {
+                self.renew_direct_reply(call);
                 self.work.reads.retain(|read| read.call != call);
                 self.end_write(call);
                 self.work.truncation.take_if(|running| running.call == call);

@@ -267,6 +267,7 @@ impl Step<'_> {
 
     fn end_round(&mut self, serial: Serial, kernel_size: u64) {
         let write_end = self.unanswered_write_end();
+        let delayed_end = self.delayed_write_end();
         let Some(probe) = &mut self.work.probe else {
             return;
         };
@@ -274,7 +275,9 @@ impl Step<'_> {
             return;
         };
         let unapplied = std::mem::take(&mut probe.raised).max(write_end);
-        self.file.size_bound = self.file.size_bound.min(unapplied).max(kernel_size);
+        let bound_for = |unapplied| self.file.size_bound.min(unapplied).max(kernel_size);
+        let bound_until_unlock = bound_for(unapplied);
+        self.file.size_bound = bound_for(unapplied.max(delayed_end));
         let fits = kernel_size <= round.size;
         let is_contended = !probe.is_locked();
         probe.is_obstructed = is_contended && !fits;
@@ -283,6 +286,7 @@ impl Step<'_> {
         if let Lock::Held { is_checked, .. } = &mut probe.lock {
             *is_checked = round.is_locked && fits;
         }
+        self.release_delaying_read(bound_until_unlock);
         self.review_held_reads(round.size, is_contended);
         if fits {
             let needs_refresh = kernel_size < round.size || self.file.exposes_padding(kernel_size);

@@ -74,10 +74,13 @@ impl Read {
         }
     }
 
+    fn is_readahead(&self) -> bool {
+        self.pages.end - self.pages.start > page_len()
+    }
+
     /// Ends an attempt in vain. Readahead fails, which unlocks its pages. The kernel then reads the one that it needs.
     fn give_up(&mut self) -> Action {
-        let is_readahead = self.pages.end - self.pages.start > page_len();
-        self.answer(if is_readahead || self.failures >= FAILURES_MAX {
+        self.answer(if self.is_readahead() || self.failures >= FAILURES_MAX {
             Verdict::Refuse
         } else {
             Verdict::Retry
@@ -102,6 +105,7 @@ impl Step<'_> {
             read.state = state;
             return;
         }
+        self.expire_direct_reply();
         let pages = pages_of(&range);
         self.file.was_read = true;
         self.file.padding.remove(&pages, attempt);
@@ -164,13 +168,27 @@ impl Step<'_> {
             if let State::Held { end, .. } = self.work.reads[index].state
                 && !self.release_if_safe(index, end)
             {
-                if end < size {
+                // A full read is held by a lookup that is about to zero its page, and may itself be waiting for that page.
+                if end < size.min(self.work.reads[index].pages.end) {
                     self.actions
                         .push(self.work.reads[index].answer(Verdict::Retry));
                 } else if is_contended {
                     self.count_failure(index, end);
                 }
             }
+        }
+    }
+
+    /// Releases the last page that delays a [direct write's reply](super::direct_reply), if the kernel's size hides its
+    /// padding until then. The kernel drops that page before it raises the size. Readahead gives way by itself.
+    pub(super) fn release_delaying_read(&mut self, size_bound: u64) {
+        let reads = &self.work.reads;
+        let last = self.delaying_reads();
+        if let Some(index) = last.max_by_key(|index| reads[*index].pages.end)
+            && let State::Held { end, .. } = reads[index].state
+            && !reads[index].is_readahead()
+        {
+            self.release_if_hidden(index, end, size_bound);
         }
     }
 
@@ -192,12 +210,17 @@ impl Step<'_> {
     }
 
     fn release_if_safe(&mut self, index: usize, end: u64) -> bool {
+        self.release_if_hidden(index, end, self.file.size_bound)
+    }
+
+    /// Releases a read unless a size of up to `size_bound` would show zeros in its pages.
+    fn release_if_hidden(&mut self, index: usize, end: u64, size_bound: u64) -> bool {
         let pages = &self.work.reads[index].pages;
         let zeroings = self
             .pending_zeroings()
             .filter(|zeros| overlap(zeros, pages));
         let zeros_from = zeroings.map(|zeros| zeros.start).fold(end, u64::min);
-        let is_safe = zeros_from >= pages.end || self.file.size_bound <= zeros_from;
+        let is_safe = zeros_from >= pages.end || size_bound <= zeros_from;
         if is_safe {
             self.release(index, end);
         }

@@ -85,6 +85,7 @@ impl Step<'_> {
 
     /// Records that a request holds the file's lock, so the kernel has applied the last reply.
     pub(super) fn handle_lock_held(&mut self) {
+        self.file.direct_reply = None;
         if let Some(reply) = self.file.unconfirmed.take() {
             self.file.size_bound = self.file.size_bound.min(reply.later_bound);
         }

@@ -126,6 +126,9 @@ impl Step<'_> {
             return;
         };
         self.file.direct_writes -= u32::from(write.path == WritePath::Direct);
+        if write.path == WritePath::Direct && write.state == State::Answered {
+            self.handle_direct_reply(write.range.clone());
+        }
         // The kernel raises its size from now on. After a failure, it does so for the earlier parts of the same call.
         match (write.path, write.state) {
             (WritePath::Mapped, _) => {}
@@ -173,15 +176,18 @@ impl Step<'_> {
         if write.path == WritePath::Mapped {
             return self.answer_write(index, State::Storing, Verdict::ProceedWith(kept));
         }
-        // The reply would raise the size over the zeros. But the lookup may be waiting for this write's last page.
+        // The reply would raise the size over the zeros. But the lookup may be waiting for a buffered write's last page.
+        // Otherwise it waits for a held read, which takes a few rounds to release.
+        let is_buffered = write.path == WritePath::Buffered;
+        let wait_max = if is_buffered { deadlines::FILE_LOCK } else { deadlines::ACKNOWLEDGEMENT };
         if self
             .pending_zeroings()
             .any(|zeros| zeros.start < write.range.end)
-            && !self.clock.is_due(write.since + deadlines::FILE_LOCK)
+            && !self.clock.is_due(write.since + wait_max)
         {
             return;
         }
-        if write.path == WritePath::Buffered {
+        if is_buffered {
             may_be_zeroed |= self
                 .pending_zeroings()
                 .any(|zeros| overlap(&zeros, &write.range));

@@ -17,9 +17,11 @@ enum Linux {
     /// A direct write first writes its pages back and drops them.
     #[default]
     V6_6,
+    /// A direct write drops its pages again after the reply, and only then raises the size.
+    V6_19,
 }
 
-const KERNELS: [Linux; 3] = [Linux::V6_1, Linux::V6_2, Linux::V6_6];
+const KERNELS: [Linux; 4] = [Linux::V6_1, Linux::V6_2, Linux::V6_6, Linux::V6_19];
 
 /// The states that the cluster has had.
 struct History<T> {

@@ -125,9 +125,14 @@ pub fn always<F: Future<Output = ()>>(main: impl Fn() -> F) {
     };
     let all = 0..variable("QUARRY_SEEDS").unwrap_or(150);
     for seed in variable("QUARRY_SEED").map_or(all, |seed| seed..seed + 1) {
-        if run(seed, false, main()).is_some() {
-            panic!("{}", run(seed, true, main()).unwrap());
-        }
+        replay(seed, &main);
+    }
+}
+
+/// Checks that one schedule breaks no rule.
+pub fn replay<F: Future<Output = ()>>(seed: u64, main: impl Fn() -> F) {
+    if run(seed, false, main()).is_some() {
+        panic!("{}", run(seed, true, main()).unwrap());
     }
 }
 

@@ -272,15 +272,18 @@ impl Computer {
         let mut locked = Some(self.inode.lock.lock().await);
         let start = offset.unwrap_or(self.inode.size.get());
         let end = start + data.len();
+        let pages = start / PAGE_CELLS..end.div_ceil(PAGE_CELLS);
         if self.setup.linux >= Linux::V6_6 {
-            self.drop_pages(start / PAGE_CELLS..end.div_ceil(PAGE_CELLS))
-                .await;
+            self.drop_pages(pages.clone()).await;
         }
         // An asynchronous write keeps the lock only if it extends the file.
         locked.take_if(|_| is_async && end <= self.inode.size.get());
         let version = self
             .request(self.handle_write(WritePath::Direct, offset.is_none(), start, data))
             .await?;
+        if self.setup.linux >= Linux::V6_19 {
+            self.drop_pages(pages).await;
+        }
         self.inode
             .raise_size(if locked.is_some() { end } else { 0 });
         Ok(version)

@@ -4,7 +4,7 @@
 mod kernel;
 mod mount;
 
-use super::schedule::{always, check, draw, one_in, preempt, sleep_ms, sometimes, spawn};
+use super::schedule::{always, check, draw, one_in, preempt, replay, sleep_ms, sometimes, spawn};
 use super::{History, KERNELS, Linux};
 use crate::coherence::driver::calls::Calls;
 use crate::coherence::file::{FileState, Need};
@@ -368,6 +368,19 @@ fn stalled_dataservers_leave_no_old_page_and_no_hung_call() {
     });
 }
 
+/// These schedules are too rare for the default number of seeds.
+#[test]
+fn a_held_read_neither_delays_a_write_past_its_zeros_nor_hangs() {
+    for seed in [592, 4_787] {
+        replay(seed, || {
+            race(Setup {
+                stalls_dataservers: true,
+                ..with(CHANGES)
+            })
+        });
+    }
+}
+
 #[test]
 fn a_dirty_page_undoes_no_direct_write() {
     always(|| async {
@@ -456,7 +469,7 @@ fn counterexample_a_splice_ends_early_behind_a_stalled_read() {
 
 #[test]
 fn counterexample_a_splice_ends_at_the_size_that_a_local_call_implies() {
-    sometimes("Splice has a wrong size", 143, || {
+    sometimes("Splice has a wrong size", 146, || {
         race(Setup {
             is_exact: true,
             ..with(&[Call::AsyncWrite, Call::Truncate])
