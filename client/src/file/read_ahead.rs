@@ -40,6 +40,8 @@ type Loaded = Vec<(ChunkRange, Bytes)>;
 
 /// The chunk data of one read-ahead unit, an aligned part of the file. Dropping it cancels its loading.
 struct PrefetchBuffer {
+    /// The file offset of its first byte. What a reader has already requested of the unit is left out.
+    offset: u64,
     data: watch::Receiver<Option<Loaded>>,
     _loading: AbortOnDropHandle<()>,
 }
@@ -54,6 +56,7 @@ impl PrefetchBuffer {
                 async move { drop(sender.send_replace(load(&reader, offset, ticket).await)) },
             );
         Arc::new(PrefetchBuffer {
+            offset,
             data,
             _loading: AbortOnDropHandle::new(loading),
         })
@@ -73,7 +76,7 @@ impl PrefetchBuffer {
 }
 
 async fn load(reader: &Reader, mut offset: u64, ticket: Ticket) -> Option<Loaded> {
-    let end = offset + UNIT_LEN;
+    let end = (offset / UNIT_LEN + 1) * UNIT_LEN;
     let mut ranges = Vec::new();
     while offset < end && ranges.len() < SEGMENTS_MAX {
         let window = reader.window(offset, end - offset).await.ok()?;
@@ -159,6 +162,7 @@ impl ReadAhead {
             now,
             needed,
         ) = (&mut *lock(&self.0), Instant::now(), units_of(range));
+        let first_needed = |number: u64| range.start.max(number * UNIT_LEN);
         let known = streams
             .iter()
             .position(|stream| stream.buffers.contains_key(&needed.start));
@@ -207,10 +211,8 @@ impl ReadAhead {
                 .last_key_value()
                 .map_or(0, |(last, _)| last + 1);
             for number in next.max(needed.start)..end.div_ceil(UNIT_LEN) {
-                stream.buffers.insert(
-                    number,
-                    PrefetchBuffer::start(loader.reader.clone(), number * UNIT_LEN),
-                );
+                let buffer = PrefetchBuffer::start(loader.reader.clone(), first_needed(number));
+                stream.buffers.insert(number, buffer);
             }
             // Some buffers stay for late requests.
             let kept = range
@@ -226,7 +228,10 @@ impl ReadAhead {
             }
         }
         needed
-            .map(|number| stream.buffers.get(&number).cloned())
+            .map(|number| {
+                let buffer = stream.buffers.get(&number)?;
+                (buffer.offset <= first_needed(number)).then(|| buffer.clone())
+            })
             .collect()
     }
 

@@ -208,6 +208,8 @@ async fn blocks_of(fake: &Fake, read: &ReadChunk) -> Result<(u32, u32, Vec<u8>, 
             return Err(unreachable());
         }
         *state.reads.entry(read.disk).or_default() += 1;
+        let range = (read.chunk, read.offset, read.len);
+        state.read_ranges.insert(range);
         if state.faults.dead.contains(&read.disk) {
             return Err(unreachable());
         }

@@ -142,6 +142,8 @@ pub struct State {
     pub read_batches: Vec<usize>,
     /// Reads over the network, by disk.
     pub reads: BTreeMap<DiskId, u32>,
+    /// The chunk, offset and length of those reads, except for batches. A hedged read adds nothing.
+    pub read_ranges: BTreeSet<(ChunkId, u32, u32)>,
     /// Bytes that went over each link.
     pub link_moved: u64,
     /// The tickets for files, in the order of their requests. A secret is an index into this list.

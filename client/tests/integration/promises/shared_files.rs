@@ -39,6 +39,31 @@ async fn all_handles_see_a_write_and_other_clients_see_it_after_sync() {
 }
 
 #[tokio::test]
+async fn read_ahead_fetches_no_byte_twice_even_if_requests_overtake_each_other() {
+    let fake = Fake::new(3);
+    let client = fake.client().await;
+    for seed in 0..20 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let bytes = content(random.random_range(300_000..4 * MIB));
+        publish(&client, b"/file", &bytes).await.unwrap();
+        let inode = client.stat(b"/file").await.unwrap().inode;
+        let file = client.open_shared(inode).await.unwrap().0;
+        let len = random.random_range(20_000..300_000);
+        let mut requests = Vec::from_iter(bytes.chunks(len).enumerate());
+        for pair in requests.chunks_mut(2) {
+            pair.rotate_left(random.random_range(0..2));
+        }
+        fake.state().read_ranges.clear();
+        for (number, expected) in requests {
+            assert!(seen(&file, (number * len) as u64, len).await == expected);
+        }
+        let ranges = &fake.state().read_ranges;
+        let fetched: usize = ranges.iter().map(|(_, _, len)| *len as usize).sum();
+        assert_eq!(fetched, bytes.len(), "seed {seed}: {ranges:?}");
+    }
+}
+
+#[tokio::test]
 async fn the_last_of_several_commits_changes_the_mtime() {
     let fake = Fake::new(3);
     let client = fake.client().await;
