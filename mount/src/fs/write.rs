@@ -161,8 +161,7 @@ impl MountState {
     async fn append(&self, open: &OpenFile, path: WritePath, bytes: Bytes) -> FsResult<()> {
         let inode = open.file.inode();
         self.inodes.file(inode, |state| state.mark_stale());
-        open.file.check_appended(&open.losses_at_write)?;
-        open.file.append_deferred(bytes).await?;
+        (open.file.append_unless_lost(bytes, &open.losses_at_write)).await?;
         open.has_appended.store(true, Ordering::Relaxed);
         // The reply raises the kernel's size by the append's length. If others append too, that may end within their
         // records, so the true end must reach the kernel first. That would wait for the page that a buffered write keeps locked.

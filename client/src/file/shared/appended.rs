@@ -43,6 +43,18 @@ impl SharedFile {
     /// # Errors
     /// `AccessDenied` if the user that the client acts as may not write, or the failure of an earlier write.
     pub async fn append_deferred(self: &Arc<Self>, bytes: Bytes) -> Result<()> {
+        let reported = AtomicU64::new(self.appended_losses());
+        self.append_unless_lost(bytes, &reported).await
+    }
+
+    /// Like [`SharedFile::check_appended`] and [`SharedFile::append_deferred`] in one step. A record thus never follows a
+    /// gap that its writer does not know of.
+    #[doc(hidden)]
+    pub async fn append_unless_lost(
+        self: &Arc<Self>,
+        bytes: Bytes,
+        reported: &AtomicU64,
+    ) -> Result<()> {
         self.reader.check_not_restored()?;
         self.check_access(OpenFileToken::WRITE).await?;
         self.sync_siblings().await;
@@ -52,13 +64,17 @@ impl SharedFile {
                 0 => !state.is_settled(),
                 len => !has_space || len >= WAITING_MAX,
             };
-            if waits || state.failed.is_some() {
+            let has_gap = state.appended.losses > reported.load(Ordering::Relaxed);
+            if waits || has_gap || state.failed.is_some() {
                 return false;
             }
             state.appended.waiting.extend_from_slice(&bytes);
             true
         });
         if !is_taken {
+            self.check_appended(reported)?;
+            self.commit_own_writes().await?;
+            self.check_appended(reported)?;
             return self.append(bytes).await.map(drop);
         }
         self.start_write_back();
@@ -130,6 +146,8 @@ impl SharedFile {
         self.change(|state| {
             state.appended.committing = 0;
             if lost.is_some() {
+                // The later records would follow a gap.
+                state.appended.waiting.clear();
                 state.appended.losses += 1;
                 state.appended.lost = lost;
             }

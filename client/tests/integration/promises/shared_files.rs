@@ -469,6 +469,36 @@ async fn a_lost_append_is_reported_once_to_each_writer_and_the_log_continues() {
     assert_eq!(read(&client, b"/log").await.unwrap(), b"kept");
 }
 
+#[tokio::test]
+async fn a_writer_that_stops_at_its_first_error_leaves_no_gap() {
+    for seed in 0..30 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let fake = Fake::new(3);
+        let client = fake.client().await;
+        let (_, file) = made(&client, b"/log").await;
+        let (commits, refused) = (AtomicU64::new(0), random.random_range(0..3));
+        fake.state().faults.refuses = Some(Box::new(move |op| {
+            let is_append = matches!(op, Op::Append { .. });
+            let is_refused = is_append && commits.fetch_add(1, Ordering::Relaxed) == refused;
+            is_refused.then_some(Code::ClusterFull)
+        }));
+        let (reported, mut written) = (AtomicU64::new(0), Vec::new());
+        for number in 0.. {
+            let record = vec![number as u8; if random.random_ratio(1, 9) { 3 * MIB } else { 99 }];
+            written.extend(&record);
+            if (file.append_unless_lost(record.into(), &reported).await).is_err() {
+                break;
+            }
+            for _ in 0..random.random_range(0..4) {
+                tokio::task::yield_now().await;
+            }
+        }
+        file.sync().await.unwrap();
+        let stored = read(&client, b"/log").await.unwrap();
+        assert!(written.starts_with(&stored), "seed {seed}");
+    }
+}
+
 /// As with tar, the data and its time are committed in one command, or in two if that is refused.
 #[tokio::test]
 async fn a_time_that_is_set_travels_with_the_bytes_before_it() {
