@@ -28,6 +28,10 @@ const PARK_INTERVAL_MAX: Duration = Duration::from_millis(3);
 /// The most cores that a light load keeps busy.
 const CORES_MAX: f64 = 0.9;
 
+/// How long a blocking thread waits for more work before it exits. Idle threads get work in rotation, so with Tokio's ten
+/// seconds, a few tasks a second would keep every thread that the largest burst has started.
+const KEEP_ALIVE: Duration = Duration::from_millis(100);
+
 /// Builds a multi-threaded runtime with IO and timers.
 ///
 /// # Errors
@@ -35,7 +39,7 @@ const CORES_MAX: f64 = 0.9;
 pub fn build(builder: &mut Builder) -> std::io::Result<Runtime> {
     let governor = Governor::default();
     let builder = builder.on_thread_unpark(move || governor.handle_wake_up());
-    builder.enable_all().build()
+    builder.thread_keep_alive(KEEP_ALIVE).enable_all().build()
 }
 
 /// The totals of all workers. A worker updates its share when it parks.
@@ -170,6 +174,27 @@ mod tests {
             .into_iter()
             .map(|task| runtime.block_on(task).unwrap());
         assert_eq!(leaders.filter(|is_leader| *is_leader).count(), 1);
+    }
+
+    #[test]
+    fn the_threads_of_a_burst_exit_under_a_light_load() {
+        const BURST: usize = 200;
+        let exits = Arc::new(AtomicU32::new(0));
+        let counter = exits.clone();
+        let mut builder = Builder::new_multi_thread();
+        builder.on_thread_stop(move || _ = counter.fetch_add(1, Ordering::Relaxed));
+        let runtime = build(&mut builder).unwrap();
+        let barrier = Arc::new(Barrier::new(BURST + 1));
+        for barrier in std::iter::repeat_n(barrier.clone(), BURST) {
+            runtime.spawn_blocking(move || barrier.wait());
+        }
+        barrier.wait();
+        let most_have_exited = (0..6_000).any(|_| {
+            runtime.block_on(runtime.spawn_blocking(|| {})).unwrap();
+            std::thread::sleep(Duration::from_millis(10));
+            exits.load(Ordering::Relaxed) as usize > BURST * 3 / 4
+        });
+        assert!(most_have_exited, "only {exits:?} threads have exited");
     }
 
     #[test]
