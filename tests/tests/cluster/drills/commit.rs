@@ -145,7 +145,8 @@ fn cut_off(
     during: impl FnOnce(&Drill) -> Result<()>,
 ) -> Result<()> {
     let coordinator = &rename.coordinator;
-    let mut others = drill.metaservers();
+    // A dataserver would relay to the coordinator.
+    let mut others = [drill.metaservers(), drill.dataservers()].concat();
     others.retain(|server| server != coordinator);
     others.push(CLIENTS.to_owned());
     let fault = Fault::cut(std::slice::from_ref(coordinator), &others);

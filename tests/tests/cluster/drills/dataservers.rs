@@ -143,23 +143,24 @@ fn dataservers_are_cut_off() -> Result<()> {
         for lasting in lasting.into_iter().map(Duration::from_secs) {
             let metaservers = drill.metaservers();
             let clients = vec![CLIENTS.to_owned()];
-            for shape in 0..6 {
+            // A short drill runs only some shapes.
+            for shape in 0..if drill.is_long { 8 } else { 3 } {
                 let some = vec![some_dataserver(drill)?];
                 let mut peers = drill.dataservers();
                 peers.retain(|server| *server != some[0]);
+                let servers = [&metaservers[..], &peers].concat();
                 let fault = match shape {
                     0 => Fault::cut(&some, &clients),
-                    // It still reaches its peers, so writes continue through it, but must not be acknowledged.
-                    1 => Fault::cut(&some, &metaservers),
-                    2 => Fault::cut(&some, &peers),
-                    3 => Fault::cut_one_way(&some, &metaservers),
-                    4 => Fault::cut_one_way(&peers, &some),
+                    // Clients still reach it, but its writes must not be acknowledged.
+                    1 => Fault::cut(&some, &servers),
+                    // Its peers relay its heartbeats.
+                    2 => Fault::cut(&some, &metaservers),
+                    3 => Fault::cut_one_way(&some, &servers),
+                    4 => Fault::cut_one_way(&some, &metaservers),
+                    5 => Fault::cut(&some, &peers),
+                    6 => Fault::cut_one_way(&peers, &some),
                     _ => Fault::cut_one_way(&some, &clients),
                 };
-                // A short drill runs only some shapes.
-                if !drill.is_long && shape > 1 {
-                    continue;
-                }
                 drill.strike_and(&fault, |drill| {
                     std::thread::sleep(lasting);
                     if lasting > DOWN && [1, 3].contains(&shape) {
