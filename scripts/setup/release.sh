@@ -53,8 +53,9 @@ extract() {
 
 # build_binary PROFILE OUTPUT_DIRECTORY
 build_binary() {
-  # --workspace selects the same features of the dependencies as scripts/test.sh does.
-  cargo build --locked --profile "$1" --workspace --bins
+  # --workspace selects the same features of the dependencies as scripts/test.sh does. The release's other binaries would
+  # replace those of the workspace.
+  cargo build --locked --profile "$1" --workspace --bin "$binary"
   install "$CARGO_TARGET_DIR/$2/$binary" "$result.new"
 }
 
