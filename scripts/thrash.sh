@@ -13,7 +13,8 @@ test=every_interface
 case ${1:-} in
   --racing) test=racing::clients && shift ;;
   --racing-on-6.1) test=linux_6_1 && shift ;;
-  --soak) export QUARRY_THRASH_SOAK=1 QUARRY_THRASH_SECONDS=${QUARRY_THRASH_SECONDS:-5400} && shift ;;
+  # With this little memory, caches and write buffers are full in the first third, and later growth is a leak.
+  --soak) export QUARRY_THRASH_SOAK=1 QUARRY_MEMORY_MIB=256 QUARRY_THRASH_SECONDS=${QUARRY_THRASH_SECONDS:-5400} && shift ;;
 esac
 if ! [[ $* =~ ^[0-9]+(\ [0-9]+)?$ ]]; then
   echo "usage: $0 [--racing | --racing-on-6.1 | --soak] FIRST [LAST]" >&2

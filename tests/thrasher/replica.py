@@ -1,6 +1,5 @@
 """Keeps a replica of the tree's metadata from nothing but the output of `quarry watch`, and compares it with the tree."""
 
-import atexit
 import json
 import posixpath
 import subprocess
@@ -57,7 +56,6 @@ WATCH = "watch /tree --cursor replica --existing --json"
 
 class Replica:
     def __init__(self, *_):
-        atexit.register(lambda: self.process.kill())
         self.start_again()
 
     def start_again(self):
@@ -65,7 +63,9 @@ class Replica:
         self.start()
 
     def start(self):
-        self.process = subprocess.Popen(command_line(MACHINE, *WATCH.split()), stdout=self.output)
+        # The test ends this script with SIGKILL.
+        command = ["setpriv", "--pdeathsig", "KILL", *command_line(MACHINE, *WATCH.split())]
+        self.process = subprocess.Popen(command, stdout=self.output)
 
     def stop(self):
         self.process.kill()
