@@ -486,12 +486,12 @@ async fn a_writer_that_stops_at_its_first_error_leaves_no_gap() {
         for number in 0.. {
             let record = vec![number as u8; if random.random_ratio(1, 9) { 3 * MIB } else { 99 }];
             written.extend(&record);
+            // Records must arrive during a commit.
+            fake.state().faults.answer_late = Duration::from_millis(3);
             if (file.append_unless_lost(record.into(), &reported).await).is_err() {
                 break;
             }
-            for _ in 0..random.random_range(0..4) {
-                tokio::task::yield_now().await;
-            }
+            tokio::time::sleep(Duration::from_millis(random.random_range(0..3))).await;
         }
         file.sync().await.unwrap();
         let stored = read(&client, b"/log").await.unwrap();
