@@ -5,7 +5,7 @@
 //! run a *standby* task, which blocks its thread. Tokio takes such a worker for busy, and does not wake it.
 //!
 //! The standby ends as soon as the remaining worker is nearly saturated, is stuck in a long task, or has little to do. Only
-//! speed depends on this judgement: a wrong one delays a task by two [checks](CHECK_INTERVAL).
+//! speed depends on this judgement: a wrong one delays a task by two checks of the load.
 
 use crate::sync::lock;
 use std::sync::atomic::{AtomicU32, Ordering};

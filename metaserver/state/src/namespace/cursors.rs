@@ -91,7 +91,7 @@ fn path_key(uid: Uid, place: &CursorPath) -> Vec<u8> {
     [prefix.as_bytes(), &place.path].concat()
 }
 
-/// Returns whether [`bind`] would change the record of a cursor's path.
+/// Returns whether `bind` would change the record of a cursor's path.
 ///
 /// # Errors
 /// `Stale` if the path led to another directory.
