@@ -124,7 +124,12 @@ fn a_rotten_last_record_that_recovery_drops_is_restored_by_a_scrub() {
 
 #[test]
 fn a_quarantine_marker_stays_until_the_replacement_is_durable() {
-    scripted(shape(3), async |world| {
+    // A hedged read asks two replicas. With a third, it could miss the damaged one.
+    let two_replicas = Shape {
+        replicas_max: 2,
+        ..shape(2)
+    };
+    scripted(two_replicas, async |world| {
         let (files, server) = (Files::new(&world), world.cluster.dataservers()[0]);
         files
             .publish("/file", files.bytes(60_000..60_001))
