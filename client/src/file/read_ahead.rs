@@ -40,7 +40,7 @@ type Loaded = Vec<(ChunkRange, Bytes)>;
 
 /// The chunk data of one read-ahead unit, an aligned part of the file. Dropping it cancels its loading.
 struct PrefetchBuffer {
-    /// The file offset of its first byte. What a reader has already requested of the unit is left out.
+    /// The file offset at which the buffer starts. The first buffer of a stream starts within its unit.
     offset: u64,
     data: watch::Receiver<Option<Loaded>>,
     _loading: AbortOnDropHandle<()>,
