@@ -5,7 +5,7 @@
 
 use super::sweep::unreadable_backup;
 use crate::format::ids::BackupId;
-use crate::repository::series::{Backup, Series, readable};
+use crate::repository::series::{Backup, Series, by_age, readable};
 use crate::repository::{ListedBackup, Repository, damage};
 use quarry_client::escaped;
 use quarry_common::error::{Code, Error, Result};
@@ -189,30 +189,41 @@ pub(crate) fn decide_among(
     let now = Nanos::now();
     let governed = schedule.map(|schedule| governed(schedule, &backups));
     let released = kept_by_earlier_releases(&backups, keep, now);
-    let mut all = Series::all(backups);
-    if let Some(dir) = keep.and_then(|keep| keep.only.as_ref()) {
-        all.retain(|series| series.newest().1.cluster == dir.cluster && series.has_path(&dir.path));
-        if all.is_empty() {
-            let text = format!("there are no backups of {}", escaped(&dir.path));
-            return Err(Error::new(Code::NotFound, text));
-        }
+    let is_governed = |(id, _): &&Backup| governed.as_ref().is_none_or(|ids| ids.contains(id));
+    let only = keep.and_then(|keep| keep.only.as_ref());
+    let is_selected = |series: &&Series| {
+        only.is_none_or(|dir| {
+            series.newest().1.cluster == dir.cluster && series.has_path(&dir.path)
+        })
+    };
+    let all = Series::all(backups);
+    if let Some(dir) = only.filter(|_| !all.iter().any(|series| is_selected(&series))) {
+        let text = format!("there are no backups of {}", escaped(&dir.path));
+        return Err(Error::new(Code::NotFound, text));
+    }
+    let mut moved = Reasons::new();
+    for (series, mut backups) in moved_directories(&all) {
+        // A schedule governs only the backups of schedules that have its rule.
+        let rule = rule.filter(|_| schedule.is_some() || is_selected(&series));
+        let times = times(&backups, now);
+        backups.retain(is_governed);
+        let mut kept = select_by_quality(rule, &backups, &times, damaged);
+        backups.retain(|(_, manifest)| manifest.path != series.newest().1.path);
+        moved.extend(backups.iter().filter_map(|(id, _)| kept.remove_entry(id)));
     }
     let mut decision = Decision::default();
-    for series in all.iter().rev() {
+    for series in all.iter().rev().filter(is_selected) {
         let path = &series.newest().1.path;
         let mut backups: Vec<&Backup> = series.backups().iter().collect();
         let times = times(&backups, now);
-        backups.retain(|(id, _)| {
-            governed
-                .as_ref()
-                .is_none_or(|governed| governed.contains(id))
-        });
+        backups.retain(is_governed);
         let mut kept = select(rule, backups.iter().copied(), &times);
         let better = select_by_quality(rule, &backups, &times, damaged);
         let inherited = last_of_earlier_clusters(series, damaged);
         let exceptions = [
             (&better, "newer backups may lack files"),
             (&inherited, "the last from its cluster"),
+            (&moved, "its directory has moved"),
             (&released, "made before release 0.5.0"),
         ];
         for (selected, why) in exceptions {
@@ -320,6 +331,26 @@ fn kept_by_earlier_releases(backups: &[Backup], keep: Option<&PrunePolicy>, now:
         kept.extend(earlier.filter_map(|(id, _)| selected.remove_entry(id)));
     }
     kept
+}
+
+/// The series whose present directory has also been backed up at another path, each with all backups of that directory,
+/// oldest first.
+fn moved_directories(all: &[Series]) -> Vec<(&Series, Vec<&Backup>)> {
+    let directory = |(_, manifest): &Backup| (manifest.cluster, manifest.root.inode);
+    let mut groups: HashMap<_, Vec<&Backup>> = HashMap::new();
+    for backup in all.iter().flat_map(Series::backups) {
+        groups.entry(directory(backup)).or_default().push(backup);
+    }
+    let mut moved = Vec::new();
+    for series in all {
+        let newest = series.newest();
+        let mut group = groups[&directory(newest)].clone();
+        if group.iter().any(|(_, one)| one.path != newest.1.path) {
+            group.sort_by(|one, other| by_age(one, other));
+            moved.push((series, group));
+        }
+    }
+    moved
 }
 
 /// The newest whole backup from each cluster that a series has left. Its files may not have reached the next cluster.

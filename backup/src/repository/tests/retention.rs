@@ -25,6 +25,11 @@ fn alone(number: u64) -> Schedules {
 
 /// Makes one backup a day as the words describe it, and returns the days that the rule `2d` keeps.
 async fn kept(days: &str, schedule: Option<&Schedules>) -> Vec<usize> {
+    kept_at(days, None, schedule).await
+}
+
+/// Like [`kept`], with a rule that is `only` for one path.
+async fn kept_at(days: &str, only: Option<&str>, schedule: Option<&Schedules>) -> Vec<usize> {
     let (_, repository) = new(None).await;
     let mut ids = Vec::new();
     for (day, words) in (1..).zip(days.split(',')) {
@@ -60,7 +65,12 @@ async fn kept(days: &str, schedule: Option<&Schedules>) -> Vec<usize> {
             .unwrap();
         ids.push(id);
     }
-    prune_for(&repository, Some(&two_days(None)), schedule, false)
+    let cluster = repository.manifest(&ids[0]).await.unwrap().cluster;
+    let only = only.map(|path| Directory {
+        cluster,
+        path: path.into(),
+    });
+    prune_for(&repository, Some(&two_days(only)), schedule, false)
         .await
         .unwrap();
     let left = repository.ids().await.unwrap();
@@ -110,6 +120,34 @@ async fn a_rule_follows_a_replaced_or_renamed_directory_but_keeps_rotating_paths
         kept("/a 1, /b 1, /a 2, /b 2, /a 3, /b 3", None).await,
         [2, 3, 4, 5]
     );
+}
+
+#[tokio::test]
+async fn no_other_directory_displaces_the_backups_from_before_a_move() {
+    let choices = [("/a", 1), ("/b", 1), ("/a", 2), ("/b", 2)];
+    for number in 0..4_usize.pow(4) {
+        let history = [0, 2, 4, 6].map(|shift| choices[number >> shift & 3]);
+        let days = history.map(|(path, inode)| format!("{path} {inode}"));
+        let days = days.join(",");
+        let left = kept(&days, None).await;
+        let (last_path, last_inode) = history[3];
+        let own = (0..4).rev().filter(|day| history[*day].1 == last_inode);
+        for day in own.take(2).filter(|day| history[*day].0 != last_path) {
+            assert!(left.contains(&day), "day {day} of {days}: {left:?}");
+        }
+    }
+    let days = "/a 1, /a 1, /a 2, /a 2, /b 1";
+    assert_eq!(kept(days, None).await, [1, 2, 3, 4]);
+    assert_eq!(kept(&format!("{days}, /b 1"), None).await, [2, 3, 4, 5]);
+}
+
+#[tokio::test]
+async fn the_rule_of_one_path_leaves_a_directory_that_has_moved_away() {
+    let days = "/a 1, /a 1, /a 1, /b 1, /a 2, /a 2, /a 2";
+    assert_eq!(kept_at(days, Some("/a"), None).await, [0, 1, 2, 3, 5, 6]);
+    let days = days.replace("1", "1 twin").replace("2", "2 own");
+    let left = kept_at(&days, Some("/a"), Some(&alone(1))).await;
+    assert_eq!(left, [2, 3, 5, 6]);
 }
 
 #[tokio::test]
