@@ -162,16 +162,18 @@ impl Filesystem for FileSystem {
             atime,
             mtime,
         };
-        let call = self
-            .state
-            .kernel
-            .file(self.state.inodes.inode(number))
-            .begin();
-        if size.is_some() {
+        let file = self.state.kernel.file(self.state.inodes.inode(number));
+        let call = Arc::new(file.begin());
+        let truncation = size.map(|_| call.clone());
+        if let Some(call) = &truncation {
             call.report(Event::TruncationBegun);
         }
         let work = move |state: Arc<MountState>| async move {
-            state.setattr(requester, number, handle, change).await
+            let attr = state.setattr(requester, number, handle, change).await?;
+            if let Some(call) = truncation {
+                call.ask(Event::TruncationCommitted).await;
+            }
+            Ok(attr)
         };
         // The kernel takes no size if the caller is killed, so this is not a part of the work.
         let finish = move |state: &MountState, reply, mut attr: Attr| {

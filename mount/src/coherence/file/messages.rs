@@ -74,6 +74,8 @@ pub enum Event<'a> {
     WriteStored(CallId),
     /// A truncation has arrived. It gets no answer.
     TruncationBegun(CallId),
+    /// A truncation is committed, and asks to go on to [`Event::AttributesSet`].
+    TruncationCommitted(CallId),
     /// A `setattr` with this result asks to reply. The same step answers it.
     AttributesSet(CallId, Current),
     /// A call has sent its reply, or was cancelled. It gets no answer.

@@ -267,6 +267,7 @@ impl Step<'_> {
             Event::WriteBegun(call, request) => self.begin_write(call, request),
             Event::WriteStored(call) => self.handle_stored(call),
             Event::TruncationBegun(call) => self.begin_truncation(call),
+            Event::TruncationCommitted(call) => self.handle_truncation_committed(call),
             Event::AttributesSet(call, result) => self.handle_attributes_set(call, result),
             Event::Ended(call) => {
                 self.renew_direct_reply(call);
@@ -301,6 +302,7 @@ impl Step<'_> {
         self.advance_invalidations()
             | self.advance_reads()
             | self.advance_writes()
+            | self.advance_truncation()
             | self.advance_refresh()
             | self.advance_waiters()
             | self.advance_probe()

@@ -3,7 +3,7 @@
 //! The kernel always takes the size in that reply, at an unknown time before it releases the file's lock. During a
 //! truncation it takes none from a probe (`fuse_do_setattr` in fs/fuse/dir.c).
 
-use super::{Current, Step};
+use super::{Action, Current, Step};
 use crate::coherence::call::{CallId, Verdict};
 use crate::coherence::deadlines;
 use std::time::Instant;
@@ -14,6 +14,15 @@ pub struct Truncation {
     pub call: CallId,
     /// The state of the last refresh since it arrived.
     pub refreshed: Option<Current>,
+    phase: Phase,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Committing,
+    /// A growth in flight could overtake the reply, and no probe could lower that size until the truncation has returned.
+    AwaitingGrowth,
+    Replying,
 }
 
 /// A reply that the kernel may not have applied yet.
@@ -32,7 +41,29 @@ impl Step<'_> {
         self.work.truncation = Some(Truncation {
             call,
             refreshed: None,
+            phase: Phase::Committing,
         });
+    }
+
+    pub(super) fn handle_truncation_committed(&mut self, call: CallId) {
+        match &mut self.work.truncation {
+            Some(truncation) if truncation.call == call => truncation.phase = Phase::AwaitingGrowth,
+            _ => self.answer(call, Verdict::Proceed),
+        }
+    }
+
+    fn truncation_phase(&self) -> Option<Phase> {
+        Some(self.work.truncation.as_ref()?.phase)
+    }
+
+    pub(super) fn advance_truncation(&mut self) -> bool {
+        let is_ready =
+            self.truncation_phase() == Some(Phase::AwaitingGrowth) && !self.is_growth_pending();
+        if is_ready && let Some(truncation) = &mut self.work.truncation {
+            truncation.phase = Phase::Replying;
+            (self.actions).push(Action::Answer(truncation.call, Verdict::Proceed));
+        }
+        is_ready
     }
 
     pub(super) fn handle_attributes_set(&mut self, call: CallId, result: Current) {
@@ -71,6 +102,9 @@ impl Step<'_> {
 
     /// Whether a growth to `size` should wait for a truncation to return, which would undo it or keep it from being lowered.
     pub(super) fn awaits_truncation(&mut self, size: u64) -> bool {
+        if self.truncation_phase() == Some(Phase::Replying) {
+            return true;
+        }
         let reply = self
             .file
             .unconfirmed

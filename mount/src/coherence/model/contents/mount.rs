@@ -331,6 +331,8 @@ impl Computer {
         preempt().await;
         let version = self.commit(false, |file| file.truncate(size)).await;
         self.wait_for_reply(version).await;
+        call.ask(Event::TruncationCommitted).await;
+        preempt().await;
         let size = self.cluster.history.borrow().states[version].len();
         let mut reply = self.current();
         reply.size = bytes(size);
