@@ -5,7 +5,7 @@ use super::digest::{last_modified, part_range};
 use super::metadata::http_date;
 use super::send::send;
 use super::set_checksum;
-use super::source::{ATTEMPTS_MAX, Object, is_outdated, modified, open_contents};
+use super::source::{Object, is_outdated, modified, open_contents};
 use crate::context::Context;
 use crate::error::{custom, from_cluster};
 use http::header::{CACHE_CONTROL, ETAG, IF_RANGE, LAST_MODIFIED};
@@ -17,6 +17,9 @@ use s3s::dto::{
 };
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
 use std::ops::Range;
+
+/// How often a get starts. A fragmented file's extents take a second request, and a log is often appended to in between.
+const ATTEMPTS_MAX: u32 = 16;
 
 /// The parameters that a get and a head share.
 #[derive(Default)]

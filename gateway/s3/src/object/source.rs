@@ -18,7 +18,7 @@ use s3s::dto::CopySource;
 use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 use std::ops::Range;
 
-/// How often a read or a copy starts if its file is modified between the lookup and the next step.
+/// How often a lookup or a copy starts if its file is modified between the lookup and the next step.
 pub(super) const ATTEMPTS_MAX: u32 = 4;
 
 /// An object, as of one state of the namespace.
