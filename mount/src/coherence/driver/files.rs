@@ -37,12 +37,16 @@ impl Kernel {
 
     /// The state that these attributes describe.
     pub fn current(&self, attr: &Attr) -> Current {
-        let file = self.client.shared_if_open(attr.inode);
         Current {
             contents: self.contents(attr),
             size: attr.size,
-            is_appending: file.is_some_and(|file| file.is_appending()),
+            is_appending: self.is_appending(attr.inode),
         }
+    }
+
+    fn is_appending(&self, inode: InodeId) -> bool {
+        let file = self.client.shared_if_open(inode);
+        file.is_some_and(|file| file.is_appending())
     }
 
     /// Makes the kernel's pages and size at least as new as `attr`. That continues if the caller stops waiting.
@@ -146,7 +150,13 @@ impl CachedFile {
             Action::Fetch(serial) => {
                 let file = self.clone();
                 kernel.runtime.spawn(async move {
-                    let current = file.fetch().await.map(|attr| file.kernel.current(&attr));
+                    // The attributes can be older than a commit that ends during the request.
+                    let was_appending = file.kernel.is_appending(file.inode);
+                    let current = file.fetch().await.map(|attr| {
+                        let mut current = file.kernel.current(&attr);
+                        current.is_appending |= was_appending;
+                        current
+                    });
                     file.step(Event::Fetched(serial, current));
                 });
             }

@@ -22,7 +22,7 @@ pub struct Current {
     pub contents: ContentVersion,
     /// The size, with uncommitted writes.
     pub size: u64,
-    /// Whether appends are uncommitted. The kernel's size includes them, and `size` may not.
+    /// Whether appends were uncommitted while it was fetched. The kernel's size includes them, and `size` may not.
     pub is_appending: bool,
 }
 

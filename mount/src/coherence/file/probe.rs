@@ -230,9 +230,18 @@ impl Step<'_> {
         let Some(round) = self.round().copied().filter(|round| round.serial == serial) else {
             return;
         };
-        let Some(Current { size, .. }) = current else {
+        let Some(Current {
+            mut size,
+            is_appending,
+            ..
+        }) = current
+        else {
             return self.abandon_probe();
         };
+        if is_appending {
+            // A lower size would end a read of those appends early.
+            size = size.max(self.file.size_bound);
+        }
         let last_page = Some(rest_of_page(size)).filter(|_| size < self.file.size_bound);
         let phase =
             Phase::Dropping(self.invalidate(last_page.filter(|page| !self.is_reading(page)), None));

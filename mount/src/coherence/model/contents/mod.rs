@@ -64,6 +64,8 @@ struct Setup {
     is_unshared: bool,
     /// All truncations are to this size, which is not above the first.
     truncates_to: Option<usize>,
+    /// Appends that the client can buffer are committed in the background.
+    buffers_appends: bool,
     stalls_dataservers: bool,
     stops_mounts: bool,
     starves_callers: bool,
@@ -97,6 +99,10 @@ struct Computer {
     inode: Inode,
     core: RefCell<FileState>,
     calls: Arc<Calls>,
+    /// The appends that are not committed.
+    appended: RefCell<Vec<Cell>>,
+    /// The version of the last commit of those, which holds this lock.
+    placed: Mutex<usize>,
     stream: Mutex<()>,
     acknowledged: watch::Sender<usize>,
 }
@@ -120,6 +126,8 @@ fn start(setup: Setup) -> [Rc<Computer>; 2] {
             inode: Inode::default(),
             core: RefCell::default(),
             calls: Arc::default(),
+            appended: RefCell::default(),
+            placed: Mutex::default(),
             stream: Mutex::default(),
             acknowledged: watch::Sender::new(0),
         })
@@ -190,8 +198,15 @@ impl Computer {
                 .await),
         };
         if let Ok(version) = result {
+            if call == Call::Append && self.setup.buffers_appends && self.setup.uses_lock {
+                let found = self.splice().await.unwrap_or_default();
+                check(found.ends_with(&data), || {
+                    format!("a writer cannot read its append: {found:?}")
+                });
+            }
             // `fsync` holds the file's lock.
             let _locked = self.inode.lock.lock().await;
+            let version = version.max(self.place_appended().await);
             self.wait_for_reply(version).await;
             // Without a lock, the size that these imply can last until a revalidation.
             if call == Call::Append
@@ -325,6 +340,29 @@ fn a_lock_holder_sees_the_last_change_and_no_call_fails() {
     always(|| {
         race(Setup {
             uses_lock: true,
+            ..with(CHANGES)
+        })
+    });
+}
+
+#[test]
+fn a_lock_holder_reads_its_appends_before_they_are_committed() {
+    always(|| async {
+        let setup = Setup {
+            uses_lock: true,
+            buffers_appends: true,
+            is_unshared: one_in(2),
+            ..with(&[Call::Append, Call::Append, Call::Truncate])
+        };
+        race(setup).await
+    });
+}
+
+#[test]
+fn buffered_appends_hide_no_other_change() {
+    always(|| {
+        race(Setup {
+            buffers_appends: true,
             ..with(CHANGES)
         })
     });

@@ -1,6 +1,6 @@
 //! The mount around the real core: its request handlers, its driver, and the leader's invalidations.
 //!
-//! A write reaches the cluster at once, and `fsync` waits for the other mount's acknowledgement.
+//! A write reaches the cluster at once, unless it is a buffered append, and `fsync` waits for the other mount's acknowledgement.
 
 use super::kernel::Interrupted;
 use super::{Cell, Computer, PAGE_CELLS, Setup};
@@ -67,7 +67,7 @@ impl Computer {
         Current {
             contents: ContentVersion { version, losses: 0 },
             size: bytes(history.last().len()),
-            is_appending: false,
+            is_appending: !self.appended.borrow().is_empty(),
         }
     }
 
@@ -94,7 +94,12 @@ impl Computer {
                     .await;
                 Event::Notified(serial)
             }
-            Action::Fetch(serial) => Event::Fetched(serial, Some(self.fetch().await)),
+            Action::Fetch(serial) => {
+                let was_appending = self.current().is_appending;
+                let mut current = self.fetch().await;
+                current.is_appending = was_appending || self.current().is_appending;
+                Event::Fetched(serial, Some(current))
+            }
             Action::Probe(probe, action) => match self.run_probe(probe, action).await {
                 Some(event) => Event::Probe(probe, event),
                 None => return,
@@ -155,6 +160,9 @@ impl Computer {
     }
 
     pub async fn revalidate(self: &Rc<Self>, need: Need) -> Current {
+        if matches!(need, Need::Size | Need::Growth) {
+            self.place_appended().await;
+        }
         let current = self.fetch().await;
         self.begin()
             .ask(|call| Event::Revalidate(call, current, need))
@@ -178,6 +186,9 @@ impl Computer {
     ) -> Result<Vec<Cell>, Interrupted> {
         let attempt = |_| async {
             preempt().await;
+            if self.cluster.history.borrow().last().len() < range.end {
+                self.place_appended().await;
+            }
             let file = self.cluster.history.borrow().last().clone();
             let data = Vec::from_iter(file.into_iter().take(range.end).skip(range.start));
             self.wait_for_dataserver().await;
@@ -195,6 +206,26 @@ impl Computer {
             sleep_ms(20..1_500).await;
         }
         preempt().await;
+    }
+
+    /// Commits the buffered appends. Returns the version of their last commit.
+    pub async fn place_appended(self: &Rc<Self>) -> usize {
+        if !self.setup.buffers_appends {
+            return 0;
+        }
+        let computer = self.clone();
+        // A read that starts again does not cancel the commit.
+        let commit = spawn(async move {
+            let mut placed = computer.placed.lock().await;
+            let data = computer.appended.borrow().clone();
+            if !data.is_empty() {
+                sleep_ms(1..100).await;
+                *placed = computer.commit(true, |file| file.extend(&data)).await;
+                computer.appended.borrow_mut().drain(..data.len());
+            }
+        });
+        commit.await.ok();
+        *self.placed.lock().await
     }
 
     /// Changes the file in the cluster, and starts the other mount's invalidation.
@@ -299,6 +330,18 @@ impl Computer {
         if is_append {
             self.core.borrow_mut().mark_stale();
         }
+        if is_append && !is_awaited && self.setup.buffers_appends {
+            self.appended.borrow_mut().extend(data);
+            let computer = self.clone();
+            spawn(async move { computer.place_appended().await });
+            if self.core.borrow().is_shared {
+                self.revalidate(Need::Growth).await;
+            }
+            call.ask(Event::WriteStored).await;
+            preempt().await;
+            return Ok(0);
+        }
+        self.place_appended().await;
         network().await;
         self.wait_for_dataserver().await;
         let store = |file: &mut Vec<Cell>| {
@@ -329,6 +372,7 @@ impl Computer {
         let call = self.begin();
         call.report(Event::TruncationBegun);
         preempt().await;
+        self.place_appended().await;
         let version = self.commit(false, |file| file.truncate(size)).await;
         self.wait_for_reply(version).await;
         call.ask(Event::TruncationCommitted).await;
