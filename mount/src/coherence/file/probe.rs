@@ -7,7 +7,7 @@
 //! lock, which also proves that the replies to earlier writes and truncations have been applied. The lock's holder may be
 //! waiting for the probe, so after a deadline rounds run without the lock. One more follows with it.
 
-use super::ranges::{Serial, overlap, rest_of_page};
+use super::ranges::{ALL, Serial, overlap, rest_of_page};
 use super::{Action, Current, ProbeAction, ProbeEvent, Step};
 use crate::coherence::call::{CallId, Verdict};
 use crate::coherence::deadlines;
@@ -240,7 +240,7 @@ impl Step<'_> {
         };
         if is_appending {
             // A lower size would end a read of those appends early.
-            size = size.max(self.file.size_bound);
+            size = size.max(self.file.size_bound.min(ALL.end));
         }
         let last_page = Some(rest_of_page(size)).filter(|_| size < self.file.size_bound);
         let phase =

@@ -66,6 +66,8 @@ struct Setup {
     truncates_to: Option<usize>,
     /// Appends that the client can buffer are committed in the background.
     buffers_appends: bool,
+    /// The mounts have continued after a crash, and know no bound on the kernel's size.
+    is_inherited: bool,
     stalls_dataservers: bool,
     stops_mounts: bool,
     starves_callers: bool,
@@ -136,6 +138,9 @@ fn start(setup: Setup) -> [Rc<Computer>; 2] {
         computer.other.replace(Rc::downgrade(other));
         computer.inode.size.set(FIRST_LEN);
         let mut core = computer.core.borrow_mut();
+        if setup.is_inherited {
+            *core = FileState::inherited();
+        }
         core.raise_size_bound(computer.current().size);
         core.handle_opened(computer.current().contents, false);
     }
@@ -364,6 +369,17 @@ fn buffered_appends_hide_no_other_change() {
         race(Setup {
             buffers_appends: true,
             ..with(CHANGES)
+        })
+    });
+}
+
+#[test]
+fn buffered_appends_need_no_bound_on_an_inherited_size() {
+    always(|| {
+        race(Setup {
+            buffers_appends: true,
+            is_inherited: true,
+            ..with(&[Call::Append])
         })
     });
 }
