@@ -38,6 +38,13 @@ pub fn readable<const COUNT: usize>(files: [BorrowedFd<'_>; COUNT]) -> [bool; CO
     polled.map(|file| !file.revents().is_empty())
 }
 
+/// Whether a signal such as `SIGABRT` is ending a process. The kernel first waits for all its threads, even if it writes no
+/// core file (`coredump_wait` in fs/coredump.c).
+fn is_dumping_core(pid: u32) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
+    status.is_ok_and(|status| status.contains("\nCoreDumping:\t1"))
+}
+
 /// The running binary. It can be run again after a package manager has replaced it.
 pub fn own_program() -> io::Result<OwnedFd> {
     use std::os::unix::fs::OpenOptionsExt;
@@ -120,12 +127,12 @@ impl Process {
         Err(io::Error::other("the process did not answer"))
     }
 
-    /// Whether the main thread has exited. The socket stays open until all threads have.
+    /// Whether the main thread has exited, or waits for a core dump. The socket stays open until all threads have.
     pub fn is_dead(&self) -> bool {
         // In a container, /proc may show another pid namespace.
         let own = std::process::id().to_string();
         let is_visible = std::fs::read_link("/proc/self").is_ok_and(|link| link == Path::new(&own));
-        is_visible && self.pid != 0 && !is_running(self.pid)
+        is_visible && self.pid != 0 && (!is_running(self.pid) || is_dumping_core(self.pid))
     }
 
     /// Sends a signal to a worker that has not been reaped.

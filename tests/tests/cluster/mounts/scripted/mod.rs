@@ -88,6 +88,7 @@ scripted! { "restarts.py":
     a_takeover_keeps_the_queue_of_an_existing_directory
     a_takeover_leaves_no_old_page_behind_a_dirty_one
     a_crash_fails_only_what_it_lost
+    an_abort_during_a_probe_is_a_crash_like_any_other
     a_restart_lets_no_rollback_cut_off_other_records
     a_lock_outlasts_a_slow_restart
     recovery_depends_on_no_path

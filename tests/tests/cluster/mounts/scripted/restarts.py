@@ -4,6 +4,7 @@ import contextlib
 import fcntl
 import mmap
 import os
+import re
 import shutil
 import signal
 import struct
@@ -219,6 +220,42 @@ def a_crash_fails_only_what_it_lost():
     os.write(log, b"second\n")
     os.close(log)
     assert (there / "log").read_bytes() in [b"first\nsecond\n", *[b"second\n"] * is_reported]
+
+
+def an_abort_during_a_probe_is_a_crash_like_any_other():
+    """The kernel waits for all threads before it dumps core, and that of a probe waits for the mount."""
+    here, there = mount("here"), mount("there")
+    writer, reader = opened(there / "file"), opened(here / "file")
+    cleanup.callback((stop := threading.Event()).set)
+    progress = threading.Event()
+
+    def shrink_and_read():
+        while not stop.is_set():
+            for size in (9000, 100):
+                os.ftruncate(writer, size)
+                assert not any(os.pread(reader, 9000, 0))
+            progress.set()
+
+    busy = background(shrink_and_read)
+    for _ in range(4):
+        # A request that was in progress in three crashes would fail.
+        progress.clear()
+        assert progress.wait(30), busy.result(0)
+        old = worker(here)
+        until(lambda old=old: is_probing(old))
+        os.kill(old, signal.SIGABRT)
+        until(lambda old=old: background(worker, here).result(30) != old)
+    stop.set()
+    busy.result(60)
+
+
+def is_probing(pid):
+    """Whether a thread of a worker waits for a reply from that worker."""
+    for path in Path(f"/proc/{pid}/task").glob("*/wchan"):
+        with contextlib.suppress(OSError):
+            if re.search("request_wait_answer|fuse_", path.read_text().replace("fuse_dev_", "")):
+                return True
+    return False
 
 
 def a_restart_lets_no_rollback_cut_off_other_records():
