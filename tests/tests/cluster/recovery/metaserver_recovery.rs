@@ -196,19 +196,36 @@ mod long {
     use quarry_client::{Client, ClientFile};
     use quarry_common::wire::meta::XattrMode;
     use quarry_tests::power::LoopDisk;
-    use std::io::Write;
+    use std::io::{ErrorKind, Write};
     use std::os::unix::fs::FileExt;
 
-    /// Flips a bit in the first block of every table of a metaserver's state.
+    /// Flips a bit in the first block of every table of a metaserver's state. Soon after a start, compactions replace the
+    /// tables one by one, so this skips a table that has just been deleted or is still empty.
     fn damage_tables(cluster: &Processes, server: &str) -> Result<()> {
-        let mut files = contents(&directory(cluster, server).join("state"))?;
-        files.retain(|path, _| path.extension().is_some_and(|end| end == "sst"));
-        ensure!(!files.is_empty(), "{server} has no tables");
-        for (path, bytes) in files {
-            let file = fs::File::options().write(true).open(path)?;
-            file.write_all_at(&[bytes[3] ^ 1], 3)?;
-        }
+        let damaged = damage_tables_in(&directory(cluster, server).join("state"))?;
+        ensure!(damaged > 1, "{server} has {damaged} tables");
         Ok(())
+    }
+
+    fn damage_tables_in(dir: &Path) -> Result<usize> {
+        let mut damaged = 0;
+        for entry in fs::read_dir(dir)? {
+            let path = entry?.path();
+            if path.is_dir() {
+                damaged += damage_tables_in(&path)?;
+            } else if path.extension().is_some_and(|end| end == "sst") {
+                let file = match fs::File::options().read(true).write(true).open(path) {
+                    Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                    opened => opened?,
+                };
+                let mut byte = [0];
+                if file.read_at(&mut byte, 3)? == 1 {
+                    file.write_all_at(&[byte[0] ^ 1], 3)?;
+                    damaged += 1;
+                }
+            }
+        }
+        Ok(damaged)
     }
 
     #[test]
