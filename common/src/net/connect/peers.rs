@@ -1,7 +1,7 @@
 //! A cache of connections to peers, established on first use.
 
 use super::race::Race;
-use super::reroute::SUSPECT_AFTER;
+use super::reroute::{GracePeriod, SUSPECT_AFTER};
 use super::resolver::Resolver;
 use crate::error::{Code, Error, Result};
 use crate::identity::{PeerName, Role};
@@ -101,6 +101,7 @@ struct Slot {
     is_unused: bool,
     /// The task that looks for a relay.
     rerouting: Option<JoinHandle<()>>,
+    grace: GracePeriod,
     /// When the peer was last dialled although it has a relayed connection.
     retried_at: Option<Instant>,
 }
@@ -284,6 +285,14 @@ impl Peers {
         let others = slots.iter().filter(|(name, _)| *name != target);
         let connections = others.filter_map(|(_, slot)| Some(slot.connected()?.connection));
         connections.filter(Connection::carries_tunnels).collect()
+    }
+
+    pub(super) fn with_grace<T>(
+        &self,
+        name: &PeerName,
+        f: impl FnOnce(&mut GracePeriod) -> T,
+    ) -> T {
+        f(&mut self.slots().entry(name.clone()).or_default().grace)
     }
 
     /// Starts to look for a relay, unless that is under way. It waits a moment for `attempt`, which may succeed.

@@ -2,7 +2,7 @@
 //!
 //! A relayed connection replaces a direct one only on evidence against the link: the peer has answered through the
 //! relay both before and after probes of its address that got no reply. A peer that is dead, overloaded or restarting
-//! never gives that evidence.
+//! never gives that evidence. A search costs the peer handshakes, so one that has stalled recently gets more time first.
 
 use super::peers::Peers;
 use super::probe::{Listener, who_listens};
@@ -14,7 +14,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// A request or a handshake that takes this long makes its path suspect. Probes also wait this long, or some round trips.
 pub(in crate::net) const SUSPECT_AFTER: Duration = Duration::from_millis(300);
@@ -36,6 +36,36 @@ const RELAYS_WANTED: usize = 4;
 /// The timeout of one search, and the pause after it.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 const SEARCH_PAUSE: Duration = Duration::from_millis(500);
+
+/// The limit on a [`GracePeriod`], and how long it applies after a stall.
+const GRACE_MAX: Duration = Duration::from_secs(3);
+const GRACE_APPLIES_FOR: Duration = Duration::from_secs(20);
+
+/// The silence that a server may keep before a search starts: twice its longest recent stall.
+#[derive(Default)]
+pub(super) struct GracePeriod {
+    len: Duration,
+    renewed_at: Option<Instant>,
+}
+
+impl GracePeriod {
+    fn current(&self) -> Duration {
+        match self.renewed_at {
+            Some(at) if at.elapsed() < GRACE_APPLIES_FOR => self.len,
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// Records a silence after which the server answered directly. A much shorter one does not renew the period.
+    fn record_stall(&mut self, stall: Duration) {
+        let current = self.current();
+        let needed = GRACE_MAX.min(2 * stall);
+        if needed >= current / 2 {
+            self.len = needed.max(current);
+            self.renewed_at = Some(Instant::now());
+        }
+    }
+}
 
 fn timeout_on(connection: &Connection) -> Duration {
     SUSPECT_AFTER.max(ROUND_TRIPS * connection.stats().path.min_rtt)
@@ -100,12 +130,18 @@ impl Peers {
     }
 
     /// Replaces a missing or silent connection with a relayed one, if the link is the cause. The search ends as soon as
-    /// the server is heard directly, so one that was only busy gets few handshakes.
+    /// the server is heard directly.
     pub(super) async fn reroute(&self, name: &PeerName, address: &str) {
         let suspect = self.connected(name).map(|peer| peer.connection);
         let recovered = async {
             match &suspect {
-                Some(suspect) => suspect.ping().await,
+                Some(suspect) => {
+                    let pinged_at = Instant::now();
+                    suspect.ping().await;
+                    if !suspect.is_closed() {
+                        self.with_grace(name, |grace| grace.record_stall(pinged_at.elapsed()));
+                    }
+                }
                 None => {
                     while self.connected(name).is_none() {
                         sleep(CHECK_EVERY).await;
@@ -127,7 +163,8 @@ impl Peers {
                 let before = received();
                 // On a slow link, acknowledgements and probes queue behind the server's data.
                 let is_silent = || received() < before + LIVENESS_DATAGRAMS;
-                sleep(timeout_on(suspect)).await;
+                let grace = self.with_grace(name, |grace| grace.current());
+                sleep(timeout_on(suspect).max(grace)).await;
                 if is_silent()
                     && let Some(relayed) = self.bypass(name, address).await
                     && is_silent()

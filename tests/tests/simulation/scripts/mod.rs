@@ -16,6 +16,7 @@ mod reachability;
 mod scale_out;
 mod scrub;
 mod single_faults;
+mod stalls;
 
 use crate::cluster::Shape;
 use crate::world::{World, eventually, scripted};
