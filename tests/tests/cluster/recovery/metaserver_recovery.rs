@@ -235,7 +235,8 @@ mod long {
         cluster.start_several(&ALL)?;
         cluster.ok(["mkdir", "/kept"])?;
         wait_until_all_vote(&cluster)?;
-        // A stop flushes the state.
+        // A leader has applied the whole log, and a stop flushes that state into several tables.
+        transfer_leader(&cluster, "2")?;
         cluster.stop(ALL[1])?;
         cluster.start(ALL[1])?;
         wait_until_all_vote(&cluster)?;
