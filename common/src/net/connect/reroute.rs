@@ -159,12 +159,16 @@ impl Peers {
                 return relayed;
             };
             loop {
+                // The count starts later, because a server that cannot hear us retransmits many datagrams within seconds.
+                let grace = self.with_grace(name, |grace| grace.current());
+                if let Some(extra) = grace.checked_sub(timeout_on(suspect)) {
+                    sleep(extra).await;
+                }
                 let received = || suspect.stats().udp_rx.datagrams;
                 let before = received();
                 // On a slow link, acknowledgements and probes queue behind the server's data.
                 let is_silent = || received() < before + LIVENESS_DATAGRAMS;
-                let grace = self.with_grace(name, |grace| grace.current());
-                sleep(timeout_on(suspect).max(grace)).await;
+                sleep(timeout_on(suspect)).await;
                 if is_silent()
                     && let Some(relayed) = self.bypass(name, address).await
                     && is_silent()
