@@ -271,6 +271,7 @@ impl Step<'_> {
             Event::AttributesSet(call, result) => self.handle_attributes_set(call, result),
             Event::Ended(call) => {
                 self.renew_direct_reply(call);
+                self.renew_size_reply(call);
                 self.work.reads.retain(|read| read.call != call);
                 self.end_write(call);
                 self.work.truncation.take_if(|running| running.call == call);

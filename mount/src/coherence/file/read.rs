@@ -59,6 +59,11 @@ impl Read {
             || self.locks_pages() && clock.is_due(self.arrived_at + deadlines::SLOW_REQUEST)
     }
 
+    /// Whether the read is old enough to keep a truncation from returning in time.
+    pub fn is_slow(&self, now: Instant) -> bool {
+        now >= self.arrived_at + deadlines::FILE_LOCK
+    }
+
     /// Whether the data may be older than `serial`.
     pub fn has_begun_before(&self, serial: Serial) -> bool {
         self.attempt < serial && !matches!(self.state, State::Retrying)

@@ -31,7 +31,8 @@ pub struct SizeReply {
     pub size: u64,
     /// The bound on the kernel's size afterwards.
     pub later_bound: u64,
-    sent_at: Instant,
+    /// The time of the reply, or the end of the last slow read since then.
+    renewed_at: Instant,
 }
 
 impl Step<'_> {
@@ -86,7 +87,7 @@ impl Step<'_> {
         self.file.unconfirmed = Some(Box::new(SizeReply {
             size,
             later_bound,
-            sent_at: self.clock.now,
+            renewed_at: self.clock.now,
         }));
         if let Some(probe) = &mut self.work.probe {
             // The probe's last measurement no longer holds.
@@ -105,16 +106,24 @@ impl Step<'_> {
         if self.truncation_phase() == Some(Phase::Replying) {
             return true;
         }
-        let reply = self
-            .file
-            .unconfirmed
-            .as_ref()
-            .filter(|reply| reply.size < size);
-        reply.is_some_and(|reply| {
-            !self
-                .clock
-                .is_due(reply.sent_at + deadlines::TRUNCATION_REPLY)
-        })
+        let reply = self.file.unconfirmed.as_ref();
+        let Some(reply) = reply.filter(|reply| reply.size < size) else {
+            return false;
+        };
+        let deadline = reply.renewed_at + deadlines::TRUNCATION_REPLY;
+        // The truncation waits for the pages of a slow read, which would in turn wait for a lower size.
+        let mut reads = self.work.reads.iter();
+        !self.clock.is_due(deadline) || reads.any(|read| read.is_slow(self.clock.now))
+    }
+
+    /// Records the end of a call. After a slow read, a truncation that has waited for its pages needs time to return.
+    pub(super) fn renew_size_reply(&mut self, call: CallId) {
+        let mut reads = self.work.reads.iter();
+        if reads.any(|read| read.call == call && read.is_slow(self.clock.now))
+            && let Some(reply) = &mut self.file.unconfirmed
+        {
+            reply.renewed_at = self.clock.now;
+        }
     }
 
     /// Records that a request holds the file's lock, so the kernel has applied the last reply.

@@ -69,6 +69,7 @@ struct Setup {
     /// The mounts have continued after a crash, and know no bound on the kernel's size.
     is_inherited: bool,
     stalls_dataservers: bool,
+    stalls_leader: bool,
     stops_mounts: bool,
     starves_callers: bool,
     preempts_before_size_check: bool,
@@ -392,12 +393,15 @@ fn no_call_fails_with_direct_writes_and_truncations_to_one_size() {
         Call::Append,
         Call::Truncate,
     ];
-    always(|| {
-        race(Setup {
-            truncates_to: Some(1),
-            ..with(changes)
-        })
-    });
+    for stalls_dataservers in [false, true] {
+        always(|| {
+            race(Setup {
+                truncates_to: Some(1),
+                stalls_dataservers,
+                ..with(changes)
+            })
+        });
+    }
 }
 
 #[test]
@@ -422,10 +426,22 @@ fn stalled_dataservers_leave_no_old_page_and_no_hung_call() {
     });
 }
 
+#[test]
+fn a_slow_leader_leaves_no_old_page_and_fails_no_call() {
+    let setup = Setup {
+        stalls_dataservers: true,
+        stalls_leader: true,
+        ..with(CHANGES)
+    };
+    always(|| race(setup));
+    // Here a direct write follows a lookup that waits for a stalled read.
+    replay(1_859, || race(setup));
+}
+
 /// These schedules are too rare for the default number of seeds.
 #[test]
 fn a_held_read_neither_delays_a_write_past_its_zeros_nor_hangs() {
-    for seed in [592, 4_787] {
+    for seed in [592, 4_787, 11_173] {
         replay(seed, || {
             race(Setup {
                 stalls_dataservers: true,
@@ -433,6 +449,12 @@ fn a_held_read_neither_delays_a_write_past_its_zeros_nor_hangs() {
             })
         });
     }
+    replay(661, || {
+        race(Setup {
+            buffers_appends: true,
+            ..with(CHANGES)
+        })
+    });
 }
 
 #[test]
@@ -502,7 +524,7 @@ fn counterexample_a_stopped_mount_shows_the_old_state() {
 
 #[test]
 fn counterexample_a_starved_caller_raises_the_size_over_padding() {
-    sometimes("zeros", 979, || {
+    sometimes("zeros", 2562, || {
         race(Setup {
             starves_callers: true,
             ..with(CHANGES)
@@ -518,12 +540,12 @@ fn counterexample_a_splice_ends_early_behind_a_stalled_read() {
         uses_lock: true,
         ..with(&[Call::DirectWrite, Call::Truncate])
     };
-    sometimes("Splice has a wrong size", 2982, || race(setup));
+    sometimes("Splice has a wrong size", 5506, || race(setup));
 }
 
 #[test]
 fn counterexample_a_splice_ends_at_the_size_that_a_local_call_implies() {
-    sometimes("Splice has a wrong size", 146, || {
+    sometimes("Splice has a wrong size", 151, || {
         race(Setup {
             is_exact: true,
             ..with(&[Call::AsyncWrite, Call::Truncate])
