@@ -85,6 +85,7 @@ impl MountState {
             offset: write.offset,
             data: &write.bytes,
             is_append: write.is_append(),
+            may_be_mapped: self.may_zero_last_page(inode),
         };
         let call = self.kernel.file(inode).begin();
         match call.ask(|call| Event::WriteBegun(call, request)).await {

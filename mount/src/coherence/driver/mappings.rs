@@ -28,6 +28,12 @@ impl MountState {
         !self.maps_direct_files.load(Ordering::Relaxed) && self.may_have_dirty_pages(inode)
     }
 
+    /// Whether a write-back may zero the file's last page past the kernel's size. Linux 6.17 began to do that, but no
+    /// capability shows it, so this includes all kernels from 6.6 on.
+    pub fn may_zero_last_page(&self, inode: InodeId) -> bool {
+        self.maps_direct_files.load(Ordering::Relaxed) && self.mappable.contains(inode)
+    }
+
     /// Whether a file has no stored data but may have dirty pages. It must not report zero blocks, which tar(1) takes
     /// as proof that the whole file is a hole. With one block, programs seek for data instead.
     pub fn may_hide_data(&self, attr: &Attr) -> bool {

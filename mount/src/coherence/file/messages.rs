@@ -45,6 +45,8 @@ pub struct WriteRequest<'a> {
     pub offset: u64,
     pub data: &'a [u8],
     pub is_append: bool,
+    /// Whether a write-back of a shared mapping may zero the file's last page past the kernel's size.
+    pub may_be_mapped: bool,
 }
 
 /// What a revalidation waits for, besides the invalidation of stale pages.

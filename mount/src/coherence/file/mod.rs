@@ -86,7 +86,7 @@ struct Work {
     writes: Vec<write::Write>,
     truncation: Option<setattr::Truncation>,
     invalidations: Vec<invalidation::Invalidation>,
-    /// The [`Action::DropPages`] that have not returned.
+    /// The [`Action::DropPages`], and the [`Action::Grow`] of writes, that have not returned.
     notifications: Vec<Serial>,
     refresh: Option<refresh::Refresh>,
     waiters: Vec<refresh::Waiter>,

@@ -168,11 +168,7 @@ impl Step<'_> {
             self.fetch_for_refresh();
             return true;
         }
-        let starts = [LOCKED_BEFORE_END, 1].map(|distance| size.saturating_sub(distance));
-        let Some(start) = starts
-            .into_iter()
-            .find(|at| size == 0 || !self.is_reading(&(*at..at + 1)))
-        else {
+        let Some(start) = self.growth_start(size) else {
             return false;
         };
         if let Some(truncation) = &mut self.work.truncation {
@@ -196,6 +192,14 @@ impl Step<'_> {
             self.actions.push(Action::Grow(serial, start..size));
         }
         true
+    }
+
+    /// An offset in a page that a growth to `size` can lock without waiting for a read.
+    pub(super) fn growth_start(&self, size: u64) -> Option<u64> {
+        let starts = [LOCKED_BEFORE_END, 1].map(|distance| size.saturating_sub(distance));
+        starts
+            .into_iter()
+            .find(|at| size == 0 || !self.is_reading(&(*at..at + 1)))
     }
 
     fn growth(&self) -> Option<(u64, Instant)> {

@@ -5,9 +5,12 @@
 //! - A buffered write's pages can be dropped, and read again before the write is stored. They are dropped once more.
 //! - A direct write leaves old pages behind, which are dropped before its reply. Before Linux 6.6 they can be dirty, and
 //!   later kernels cannot keep a mapping from dirtying them again. Their write-back omits the bytes of the write.
+//! - From Linux 6.17 on, a write-back zeroes its page past the kernel's size (`iomap_writeback_handle_eof` in
+//!   fs/iomap/buffered-io.c). That may hit a direct write's bytes just before the kernel raises its size, and the next
+//!   write-back would store the zeros. So the size is raised before the reply, and pages read until then are dropped.
 
-use super::ranges::{Serial, intersection, overlap, page_len, pages_of, subtract};
-use super::{Step, WritePath, WriteRequest};
+use super::ranges::{Serial, intersection, overlap, page_len, pages_of, rest_of_page, subtract};
+use super::{Action, Step, WritePath, WriteRequest};
 use crate::coherence::call::{CallId, Verdict};
 use crate::coherence::deadlines;
 use std::ops::Range;
@@ -20,6 +23,8 @@ pub struct Write {
     path: WritePath,
     range: Range<u64>,
     is_append: bool,
+    /// Whether the kernel's size must still be raised before the reply.
+    needs_growth: bool,
     /// When it entered its state.
     since: Instant,
     state: State,
@@ -34,6 +39,8 @@ enum State {
     Storing,
     /// The write waits for this invalidation.
     Invalidating(Serial),
+    /// The write waits for this growth, which locks the page at this offset.
+    Growing(Serial, u64),
     Answered,
     Refused,
 }
@@ -73,14 +80,30 @@ impl Step<'_> {
                 .any(|part| request.data[index(part.start)..index(part.end)].contains(&0));
         }
         self.file.direct_writes += u32::from(request.path == WritePath::Direct);
+        let needs_growth = request.path == WritePath::Direct
+            && request.may_be_mapped
+            && self.may_extend_last_page(&range, request.is_append);
         self.work.writes.push(Write {
             call,
             path: request.path,
             range,
             is_append: request.is_append,
+            needs_growth,
             since: self.clock.now,
             state: State::Arrived { may_be_zeroed },
         });
+    }
+
+    /// Whether the kernel's size may lie inside a page of this write, and before the write's end.
+    fn may_extend_last_page(&self, range: &Range<u64>, is_append: bool) -> bool {
+        let reply = self.file.unconfirmed.as_ref();
+        let bound = reply.map_or(u64::MAX, |reply| reply.later_bound);
+        let size = if is_append { range.start } else { self.file.size_bound.min(bound) };
+        // An earlier part of the same call may raise the size to the start of this one.
+        size < range.end
+            && [size, range.start]
+                .iter()
+                .any(|size| overlap(&rest_of_page(*size), range))
     }
 
     pub(super) fn handle_stored(&mut self, call: CallId) {
@@ -97,6 +120,7 @@ impl Step<'_> {
             WritePath::Direct => {
                 stale.extend(self.file.padding.within(0..range.start));
                 stale.extend(self.file.may_have_pages().then(|| range.clone()));
+                self.file.has_dropped |= write.needs_growth;
             }
             WritePath::Buffered => {
                 stale.extend(self.file.refilled.within(range.clone()));
@@ -111,8 +135,12 @@ impl Step<'_> {
         }
         self.raise_size_bound(range.end);
         let invalidation = self.invalidate(stale, None);
+        self.set_write_state(index, State::Invalidating(invalidation));
+    }
+
+    fn set_write_state(&mut self, index: usize, state: State) {
         let write = &mut self.work.writes[index];
-        write.state = State::Invalidating(invalidation);
+        write.state = state;
         write.since = self.clock.now;
     }
 
@@ -146,15 +174,18 @@ impl Step<'_> {
     }
 
     pub(super) fn advance_writes(&mut self) -> bool {
-        let actions = self.actions.len();
+        let mut has_advanced = false;
         for index in 0..self.work.writes.len() {
-            match self.work.writes[index].state {
+            let state = self.work.writes[index].state;
+            match state {
                 State::Arrived { may_be_zeroed } => self.admit(index, may_be_zeroed),
                 State::Invalidating(serial) => self.reply_if_invalidated(index, serial),
+                State::Growing(serial, locked) => self.invalidate_if_grown(index, serial, locked),
                 State::Storing | State::Answered | State::Refused => {}
             }
+            has_advanced |= self.work.writes[index].state != state;
         }
-        self.actions.len() > actions
+        has_advanced
     }
 
     fn admit(&mut self, index: usize, mut may_be_zeroed: bool) {
@@ -169,7 +200,9 @@ impl Step<'_> {
             match other.state {
                 // An append may itself be waiting for this page.
                 State::Storing if !other.is_append => return,
-                State::Storing | State::Invalidating(_) => drop(subtract(&mut kept, &other.range)),
+                State::Storing | State::Invalidating(_) | State::Growing(..) => {
+                    subtract(&mut kept, &other.range);
+                }
                 _ => {}
             }
         }
@@ -210,6 +243,10 @@ impl Step<'_> {
         {
             return;
         }
+        // During a truncation, the write does not hold the file's lock, and its reply raises no size.
+        if write.needs_growth && self.work.truncation.is_none() {
+            return self.grow_for_write(index);
+        }
         if is_buffered {
             // The write has replaced that padding, or made it a hole.
             self.file
@@ -218,6 +255,29 @@ impl Step<'_> {
             self.forget_refills();
         }
         self.answer_write(index, State::Answered, Verdict::Proceed);
+    }
+
+    fn grow_for_write(&mut self, index: usize) {
+        self.work.writes[index].needs_growth = false;
+        let end = self.work.writes[index].range.end;
+        let locked = self.growth_start(end).unwrap_or(end - 1);
+        let serial = self.next_serial();
+        self.work.notifications.push(serial);
+        self.actions.push(Action::Grow(serial, locked..end));
+        self.set_write_state(index, State::Growing(serial, locked));
+    }
+
+    fn invalidate_if_grown(&mut self, index: usize, growth: Serial, locked: u64) {
+        let write = &self.work.writes[index];
+        // A growth takes effect before it waits for its page. The read of that page may be waiting for this write.
+        let has_grown = !self.work.notifications.contains(&growth)
+            || self.is_reading(&(locked..locked + 1))
+                && self.clock.is_due(write.since + deadlines::FILE_LOCK);
+        if has_grown {
+            let refilled = Vec::from_iter(self.file.refilled.within(write.range.clone()));
+            let invalidation = self.invalidate(refilled, None);
+            self.set_write_state(index, State::Invalidating(invalidation));
+        }
     }
 
     /// Prepares for the reply to a request that holds the file's lock. The kernel copies the next write only afterwards.

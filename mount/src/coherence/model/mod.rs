@@ -17,7 +17,8 @@ enum Linux {
     /// A direct write first writes its pages back and drops them.
     #[default]
     V6_6,
-    /// A direct write drops its pages again after the reply, and only then raises the size.
+    /// A direct write drops its pages again after the reply, and only then raises the size. A write-back zeroes its page
+    /// past the size, as it does from Linux 6.17 on.
     V6_19,
 }
 

@@ -107,17 +107,37 @@ impl Computer {
         reply
     }
 
+    /// Writes a locked page back if it is dirty.
+    async fn write_page(self: &Rc<Self>, index: usize, page: &Page) {
+        let start = index * PAGE_CELLS;
+        let len = || self.inode.size.get().saturating_sub(start).min(PAGE_CELLS);
+        if !page.is_dirty.take() || len() == 0 {
+            return;
+        }
+        if self.setup.linux >= Linux::V6_19 {
+            // `iomap_writeback_handle_eof`. The request's length is decided later.
+            page.cells.borrow_mut()[len()..].fill(0);
+            preempt().await;
+        }
+        let cells = *page.cells.borrow();
+        let written = self.handle_write(WritePath::Mapped, false, start, &cells[..len()]);
+        assert!(self.request(written).await.is_ok());
+    }
+
+    /// `msync`, or the kernel's periodic write-back. The pages stay cached.
+    pub async fn write_back(self: &Rc<Self>) {
+        for index in 0..PAGES {
+            if let Some((page, _guard)) = self.inode.lock_page(index).await {
+                self.write_page(index, &page).await;
+            }
+        }
+    }
+
     /// `invalidate_inode_pages2_range`
     pub async fn drop_pages(self: &Rc<Self>, pages: Range<usize>) {
         for index in pages.start..pages.end.min(PAGES) {
             if let Some((page, _guard)) = self.inode.lock_page(index).await {
-                let start = index * PAGE_CELLS;
-                let len = self.inode.size.get().saturating_sub(start).min(PAGE_CELLS);
-                if page.is_dirty.take() && len > 0 {
-                    let cells = *page.cells.borrow();
-                    let written = self.handle_write(WritePath::Mapped, false, start, &cells[..len]);
-                    assert!(self.request(written).await.is_ok());
-                }
+                self.write_page(index, &page).await;
                 self.inode.pages.borrow_mut()[index] = None;
                 preempt().await;
             }
@@ -283,6 +303,9 @@ impl Computer {
             .await?;
         if self.setup.linux >= Linux::V6_19 {
             self.drop_pages(pages).await;
+        }
+        if self.setup.is_mappable && one_in(2) {
+            sleep_ms(1..10).await;
         }
         self.inode
             .raise_size(if locked.is_some() { end } else { 0 });

@@ -66,6 +66,8 @@ struct Setup {
     truncates_to: Option<usize>,
     /// Appends that the client can buffer are committed in the background.
     buffers_appends: bool,
+    /// The file is open for reading and writing, so it may have a shared mapping.
+    is_mappable: bool,
     /// The mounts have continued after a crash, and know no bound on the kernel's size.
     is_inherited: bool,
     stalls_dataservers: bool,
@@ -470,26 +472,62 @@ fn a_dirty_page_undoes_no_direct_write() {
 fn a_dirty_page_undoes_no_append() {
     const RECORDS: usize = 6;
     always(|| async {
-        let [computer, _other] = start(Setup::default());
-        let append = async || assert!(computer.direct_write(None, &[2], false).await.is_ok());
-        append().await;
-        let mapper = computer.clone();
-        let stores = spawn(async move {
-            for _ in 0..2 * RECORDS {
-                assert!(mapper.store(FIRST_LEN, 1).await.is_ok());
-                preempt().await;
-                mapper.fstat().await;
-            }
+        let [computer, _other] = start(Setup {
+            is_mappable: true,
+            buffers_appends: one_in(2),
+            ..Setup::default()
         });
-        for _ in 0..RECORDS {
-            append().await;
+        let extend = async |end| {
+            let has_offset = !computer.setup.buffers_appends && one_in(2);
+            let written = computer.direct_write(has_offset.then_some(end), &[2], one_in(2));
+            assert!(written.await.is_ok());
+        };
+        extend(FIRST_LEN).await;
+        let is_done = Rc::new(Shared::new(false));
+        let programs = [false, true].map(|writes_back| {
+            let mapper = computer.clone();
+            let is_done = is_done.clone();
+            spawn(async move {
+                for _ in (0..20 * RECORDS).take_while(|_| !is_done.get()) {
+                    assert!(mapper.store(FIRST_LEN, 1).await.is_ok());
+                    preempt().await;
+                    if writes_back {
+                        mapper.write_back().await;
+                    } else {
+                        mapper.fstat().await;
+                    }
+                    if one_in(3) {
+                        sleep_ms(1..10).await;
+                    }
+                }
+            })
+        });
+        for record in 1..=RECORDS {
+            extend(FIRST_LEN + record).await;
         }
-        stores.await.ok();
+        is_done.set(true);
+        for program in programs {
+            program.await.ok();
+        }
+        computer.place_appended().await;
         computer.drop_pages(0..PAGES).await;
         let file = computer.cluster.history.borrow().last().clone();
         check(file[FIRST_LEN + 1..] == [2; RECORDS], || {
             format!("a record is lost: {file:?}")
         });
+    });
+}
+
+#[test]
+fn an_early_growth_shows_no_zeros_and_fails_no_call() {
+    always(|| async {
+        let setup = Setup {
+            is_mappable: true,
+            is_unshared: one_in(2),
+            uses_lock: one_in(2),
+            ..with(CHANGES)
+        };
+        race(setup).await
     });
 }
 

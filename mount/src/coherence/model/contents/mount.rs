@@ -310,6 +310,7 @@ impl Computer {
             offset: bytes(start),
             data: &expanded,
             is_append,
+            may_be_mapped: self.setup.is_mappable,
         };
         preempt().await;
         let call = self.begin();

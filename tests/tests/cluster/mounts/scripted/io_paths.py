@@ -1,6 +1,7 @@
 """All ways to read and write a file see each other at once, as on a local disk."""
 
 import contextlib
+import ctypes
 import itertools
 import mmap
 import multiprocessing
@@ -12,6 +13,7 @@ from rig import mount, opened, quarry, run, until
 
 PAGE = mmap.PAGESIZE
 MAPPED = 3 * PAGE
+SYNC_FILE_RANGE_WRITE = 2
 
 FLAGS = {
     "read-only": os.O_RDONLY,
@@ -143,7 +145,11 @@ def a_dirty_page_undoes_no_append():
         while not is_done.wait(random.random() * 0.001):
             os.read(reader, PAGE)
 
-    others = [processes.Process(target=call, daemon=True) for call in (store, follow)]
+    def write_back():
+        while not is_done.wait(random.random() * 0.001):
+            ctypes.CDLL(None).sync_file_range(reader, ctypes.c_int64(0), ctypes.c_int64(0), SYNC_FILE_RANGE_WRITE)
+
+    others = [processes.Process(target=call, daemon=True) for call in (store, follow, write_back)]
     for other in others:
         other.start()
     log = opened(here / "log", os.O_APPEND)
@@ -154,7 +160,7 @@ def a_dirty_page_undoes_no_append():
     for other in others:
         other.join()
     mapping.flush()
-    assert quarry("cat", "/log") == header + b"".join(records)
+    assert (found := quarry("cat", "/log")) == header + b"".join(records), found
     assert not any(other.exitcode for other in others)
 
 
