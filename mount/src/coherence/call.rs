@@ -14,7 +14,7 @@ pub enum Verdict {
     Proceed,
     /// The write-back of pages stores only these ranges. Newer data is in the others.
     ProceedWith(Vec<Range<u64>>),
-    /// The `setattr` replies with this size.
+    /// The `setattr`, or the lookup of a probe, replies with this size.
     ReplyWithSize(u64),
     /// The read starts again.
     Retry,

@@ -103,7 +103,7 @@ impl Probe {
         if self.is_closed.load(Ordering::SeqCst) {
             return Err(Errno::EINVAL.into());
         }
-        let attr = self.file.fetch().await.ok_or(Errno::EINVAL)?;
+        let mut attr = self.file.fetch().await.ok_or(Errno::EINVAL)?;
         let kernel_size = self.kernel_size.load(Ordering::SeqCst);
         let asked = |call| {
             Event::Probe(
@@ -115,8 +115,10 @@ impl Probe {
                 },
             )
         };
-        if self.file.begin().ask(asked).await == Verdict::Refuse {
-            self.file.clone().invalidate_attrs_bounded().await;
+        match self.file.begin().ask(asked).await {
+            Verdict::ReplyWithSize(size) => attr.size = size,
+            Verdict::Refuse => self.file.clone().invalidate_attrs_bounded().await,
+            _ => {}
         }
         Ok(attr)
     }

@@ -28,6 +28,8 @@ pub struct Probe {
     pending_zeroings: Vec<(Serial, Range<u64>)>,
     /// The bytes that were zeroed without the lock, until every write that they may have damaged has arrived.
     finished_zeroings: Vec<Range<u64>>,
+    /// The size of the lookups that have not returned, unless a local write has been admitted since.
+    unfinished_size: Option<u64>,
     /// Whether a round has failed, and the probe is still waiting for the lock.
     pub is_obstructed: bool,
 }
@@ -74,6 +76,20 @@ impl Probe {
     /// Records that the kernel may raise its size to `size`.
     pub fn handle_raise(&mut self, size: u64) {
         self.raised = self.raised.max(size);
+    }
+
+    /// Records that a write will be stored, which no earlier size may hide.
+    pub fn handle_write_admitted(&mut self) {
+        self.unfinished_size = None;
+    }
+
+    /// The size to set for a file of `size` bytes.
+    ///
+    /// A lookup may be waiting to zero the page of a held read, when a [direct write's reply](super::direct_reply) raises the
+    /// size again. Only that lookup's size can release the read. Any later growth of the file is still waiting for the lookup.
+    fn size_to_set(&self, size: u64) -> u64 {
+        self.unfinished_size
+            .map_or(size, |unfinished| unfinished.min(size))
     }
 
     /// Records that a read returns these bytes. The round must not zero them under their reader.
@@ -171,6 +187,7 @@ impl Step<'_> {
                 size,
                 kernel_size,
             } => {
+                let size = probe.size_to_set(size);
                 let may_lower = (probe.raised.max(write_end)..kernel_size).contains(&size);
                 let is_expected =
                     |round: &&mut Round| round.phase == Phase::LookingUp && round.size == size;
@@ -190,9 +207,10 @@ impl Step<'_> {
                 probe
                     .pending_zeroings
                     .push((round.serial, rest_of_page(size)));
+                probe.unfinished_size = Some(size);
                 self.file.has_dropped = true;
                 self.file.has_shrunk = true;
-                self.answer(call, Verdict::Proceed);
+                self.answer(call, Verdict::ReplyWithSize(size));
             }
             ProbeEvent::Measured(lookup, kernel_size) => {
                 if let Some(round) = probe.round.as_mut().filter(|round| round.serial == lookup)
@@ -211,6 +229,9 @@ impl Step<'_> {
                     .pending_zeroings
                     .extract_if(.., |(serial, _)| *serial == lookup)
                     .next();
+                if probe.pending_zeroings.is_empty() {
+                    probe.unfinished_size = None;
+                }
                 if let Some((_, zeros)) = returned.filter(|(_, zeros)| !zeros.is_empty()) {
                     if !probe.is_locked() {
                         probe.finished_zeroings.push(zeros.clone());
@@ -241,6 +262,17 @@ impl Step<'_> {
         if is_appending {
             // A lower size would end a read of those appends early.
             size = size.max(self.file.size_bound.min(ALL.end));
+        }
+        let lower = self
+            .work
+            .probe
+            .as_ref()
+            .map(|probe| probe.size_to_set(size));
+        if let Some(lower) = lower.filter(|lower| *lower < size) {
+            size = lower;
+            // A refresh raises the size again once the lookups have returned.
+            self.mark_stale();
+            self.revalidate_later();
         }
         let last_page = Some(rest_of_page(size)).filter(|_| size < self.file.size_bound);
         let phase =
@@ -350,6 +382,7 @@ impl Step<'_> {
             raised: 0,
             pending_zeroings: Vec::new(),
             finished_zeroings: Vec::new(),
+            unfinished_size: None,
             is_obstructed: false,
         };
         self.actions.push(probe.action(ProbeAction::Open));

@@ -213,10 +213,15 @@ impl Step<'_> {
         // Otherwise it waits for a held read, which takes a few rounds to release.
         let is_buffered = write.path == WritePath::Buffered;
         let wait_max = if is_buffered { deadlines::FILE_LOCK } else { deadlines::ACKNOWLEDGEMENT };
-        if self
+        let is_exposed = |zeros: &Range<u64>| zeros.start < write.range.end;
+        let first = self
             .pending_zeroings()
-            .any(|zeros| zeros.start < write.range.end)
-            && !self.clock.is_due(write.since + wait_max)
+            .filter(is_exposed)
+            .min_by_key(|zeros| zeros.start);
+        // After the write, no size could hide the zeros from a read of that page, so the read would fail.
+        if let Some(zeros) = first
+            && (!is_buffered && self.is_reading(&zeros)
+                || !self.clock.is_due(write.since + wait_max))
         {
             return;
         }
@@ -230,6 +235,9 @@ impl Step<'_> {
         if may_be_zeroed {
             self.answer_write(index, State::Refused, Verdict::Refuse);
         } else {
+            if let Some(probe) = &mut self.work.probe {
+                probe.handle_write_admitted();
+            }
             self.answer_write(index, State::Storing, Verdict::Proceed);
         }
     }

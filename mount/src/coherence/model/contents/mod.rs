@@ -71,6 +71,7 @@ struct Setup {
     /// The mounts have continued after a crash, and know no bound on the kernel's size.
     is_inherited: bool,
     stalls_dataservers: bool,
+    stalls_leader: bool,
     stops_mounts: bool,
     starves_callers: bool,
     preempts_before_size_check: bool,
@@ -427,10 +428,22 @@ fn stalled_dataservers_leave_no_old_page_and_no_hung_call() {
     });
 }
 
+#[test]
+fn a_slow_leader_leaves_no_old_page_and_fails_no_call() {
+    let setup = Setup {
+        stalls_dataservers: true,
+        stalls_leader: true,
+        ..with(CHANGES)
+    };
+    always(|| race(setup));
+    // Here a direct write follows a lookup that waits for a stalled read.
+    replay(1_859, || race(setup));
+}
+
 /// These schedules are too rare for the default number of seeds.
 #[test]
 fn a_held_read_neither_delays_a_write_past_its_zeros_nor_hangs() {
-    for seed in [592, 4_787] {
+    for seed in [592, 4_787, 11_173] {
         replay(seed, || {
             race(Setup {
                 stalls_dataservers: true,
@@ -438,6 +451,12 @@ fn a_held_read_neither_delays_a_write_past_its_zeros_nor_hangs() {
             })
         });
     }
+    replay(661, || {
+        race(Setup {
+            buffers_appends: true,
+            ..with(CHANGES)
+        })
+    });
 }
 
 #[test]

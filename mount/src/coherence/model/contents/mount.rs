@@ -73,9 +73,17 @@ impl Computer {
 
     async fn fetch(&self) -> Current {
         preempt().await;
+        self.wait_for_leader().await;
         let current = self.current();
+        self.wait_for_leader().await;
         preempt().await;
         current
+    }
+
+    async fn wait_for_leader(&self) {
+        if self.setup.stalls_leader && one_in(10) {
+            sleep_ms(20..600).await;
+        }
     }
 
     async fn perform(self: Rc<Self>, action: Action) {
@@ -118,7 +126,7 @@ impl Computer {
         let measure = || bytes(self.inode.size.get());
         let kernel_size = measure();
         let lookup = self.update_attributes(async {
-            let size = self.fetch().await.size;
+            let mut size = self.fetch().await.size;
             let asked = |call| {
                 Event::Probe(
                     probe,
@@ -129,8 +137,9 @@ impl Computer {
                     },
                 )
             };
-            if self.begin().ask(asked).await == Verdict::Refuse {
-                self.inode.invalidate_attributes();
+            match self.begin().ask(asked).await {
+                Verdict::ReplyWithSize(lower) => size = lower,
+                _ => self.inode.invalidate_attributes(),
             }
             (cells(size), false)
         });
@@ -281,6 +290,11 @@ impl Computer {
             .unwrap()
             .acknowledged
             .subscribe();
+        if self.setup.stalls_leader {
+            // The mount needs the leader for an acknowledgement, so this setup cannot check the lease.
+            other.wait_for(|known| *known >= version).await.ok();
+            return;
+        }
         let Setup {
             stops_mounts,
             stalls_dataservers,
@@ -374,6 +388,7 @@ impl Computer {
         call.report(Event::TruncationBegun);
         preempt().await;
         self.place_appended().await;
+        self.wait_for_leader().await;
         let version = self.commit(false, |file| file.truncate(size)).await;
         self.wait_for_reply(version).await;
         call.ask(Event::TruncationCommitted).await;
