@@ -7,7 +7,7 @@ from posixpath import basename, dirname
 from unittest.mock import ANY
 
 from driver import DENIED, OVER_QUOTA, CallFailed, Driver, operation, require
-from interfaces import S3, Overwrite
+from interfaces import S3, CommandLine, Overwrite
 from model import ADMIN, UIDS, Contents, Node, Settings, is_live
 
 MIB = 1 << 20
@@ -298,13 +298,40 @@ class Operations(Driver):
     def delete_snapshot(self, path):
         self.apply(self.tree.minus(path), "delete_snapshot", self.root, basename(path))
 
+    def moved_since(self, snapshot):
+        """The former paths of a snapshot's directories that are now elsewhere. A restore may give a directory a new inode."""
+        entries = self.call(self.interfaces[ADMIN][CommandLine], "json", "find", self.root, snapshot)
+        directories = {entry["path"]: entry["inode"] for entry in entries if entry["kind"] == "directory"}
+        live = {inode: path for path, inode in directories.items() if is_live(path)}
+        former = {inode: self.root + path[len(snapshot) :] for path, inode in directories.items() if not is_live(path)}
+        return [path for inode, path in former.items() if live.get(inode, path) != path]
+
+    @operation(0.5)
+    def restore_a_replaced_directory(self):
+        """Single operations rarely move a directory away and put another at its path while a snapshot has it."""
+        path, away = self.a_directory(), self.a_name(self.root)
+        require(path != self.root)
+        self.take_snapshot()
+        snapshot = list(self.saved_settings)[-1]
+        after = self.tree.minus(path).plus(self.tree.copy_of(path, away))
+        self.change(after, self.pick(ADMIN, "rename"), "rename", path, away)
+        self.command(self.tree.plus({path: Node(ADMIN, 0o755)}), ADMIN, "mkdir", path)
+        self.give_to_owner(path)
+        if self.random.random() < 0.5:
+            self.set_policy(path, "undelete=10h", undelete=36000)
+        self.restore(snapshot)
+
     @operation(1)
     def restore_snapshot(self):
-        """Directories that exist both before and after keep their settings. The others get those of the snapshot."""
-        snapshot = self.one_of(self.snapshots())
+        self.restore(self.one_of(self.snapshots()))
+
+    def restore(self, snapshot):
+        """Directories that still exist keep their settings. Those deleted or moved away get the snapshot's."""
+        moved = self.moved_since(snapshot)
         restored = self.tree.copy_of(snapshot, self.root)
         for path, node in restored.items():
-            if node.is_dir and path in self.tree and self.tree[path].is_dir:
+            has_moved = any(f"{path}/".startswith(f"{top}/") for top in moved)
+            if node.is_dir and path in self.tree and self.tree[path].is_dir and not has_moved:
                 restored[path] = replace(node, settings=self.tree[path].settings)
             elif node.is_dir:
                 # Snapshots do not record the redundancy policy.

@@ -554,7 +554,7 @@ impl Client {
 
     /// Whether the directory `was` of a snapshot still exists, although `there` has taken its place. Its contents must not
     /// come under the grants and settings of `there`.
-    async fn has_moved(&self, was: InodeId, there: InodeId) -> Result<bool> {
+    pub(crate) async fn has_moved(&self, was: InodeId, there: InodeId) -> Result<bool> {
         if was == there {
             return Ok(false);
         }

@@ -250,7 +250,7 @@ fn copy_directory<'a>(
         copy.enter(top, &[]);
         let given_up = copy.work().await;
         if copy.context.keep == Keep::All && given_up.is_none() && copy.report.failed.is_empty() {
-            let kept = Box::pin(copy.context.keep_settings(&copy.made, purpose)).await;
+            let kept = Box::pin(copy.context.keep_settings(from, &copy.made, purpose)).await;
             // A plain copy would lose only a warning.
             if let Err(error) = kept
                 && purpose != Purpose::Copy

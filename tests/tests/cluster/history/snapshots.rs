@@ -64,6 +64,7 @@ scenarios! {
     every_reading_command_takes_a_snapshot_name: all_that_reads_sees_snapshots(&it.dev, it.scratch.path());
     a_large_directory_is_restored_in_place: a_large_directory_comes_back_in_place(&it.dev, it.scratch.path());
     a_restore_keeps_directory_settings: restored_directories_keep_their_settings(&it.dev, it.scratch.path());
+    a_rollback_restores_the_settings_of_a_moved_directory: moved_directories_get_their_settings_back(&it.dev);
 }
 
 #[test]
@@ -270,6 +271,29 @@ fn restored_directories_keep_their_settings(dev: &Dev, scratch: &Path) -> Result
         dev.stdout(&["snapshot", "list", "/n/b/shown"])?
             .contains("own")
     );
+    Ok(())
+}
+
+/// The directory that has taken the path has a policy in one case, and none in the other.
+fn moved_directories_get_their_settings_back(dev: &Dev) -> Result<()> {
+    for (top, has_policy) in [("/moved-a", true), ("/moved-b", false)] {
+        let [dir, below, away] = ["d", "d/below", "away"].map(|name| format!("{top}/{name}"));
+        dev.ok(["mkdir", "-p", &below])?;
+        dev.ok(["policy", "set", &dir, "undelete=7d"])?;
+        dev.ok(["policy", "set", &below, "undelete=8d"])?;
+        dev.ok(["snapshot", "create", top, "one"])?;
+        dev.ok(["rm", "-r", &below])?;
+        dev.ok(["mv", &dir, &away])?;
+        dev.ok(["mkdir", "-p", &below])?;
+        if has_policy {
+            dev.ok(["policy", "set", &dir, "undelete=3d"])?;
+        }
+        dev.ok(["snapshot", "restore", top, "--at", "one"])?;
+        for (path, policy) in [(&dir, "undelete=7d\n"), (&below, "undelete=8d\n")] {
+            let found = dev.stdout(&["policy", "get", path])?;
+            ensure!(found == policy, "{path}: {found}");
+        }
+    }
     Ok(())
 }
 
