@@ -2,6 +2,7 @@
 
 pub(super) mod backups;
 pub(super) mod lost_data;
+mod schedules;
 mod snapshot_figures;
 pub(super) mod snapshots;
 pub(super) mod undelete;
