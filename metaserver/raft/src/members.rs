@@ -317,6 +317,8 @@ impl Raft {
     }
 
     async fn change(&self, changes: ChangeMembers<NodeId, BasicNode>) -> Result<()> {
+        // openraft would accept another change between the two steps of this one, and then refuse the second step.
+        let _changing = self.changing_members.try_lock().map_err(|_| busy())?;
         let mut leading = self.leading();
         let term = *leading.borrow_and_update();
         // `false` removes a former voter from the group instead of retaining it as a learner.
@@ -369,6 +371,13 @@ pub(crate) fn unknown(id: ServerId) -> Error {
     )
 }
 
+fn busy() -> Error {
+    Error::new(
+        Code::Busy,
+        "another metaserver membership change is in progress: try again in a moment",
+    )
+}
+
 fn refused(raft: &Raft, error: ClientWriteError<NodeId, BasicNode>) -> Error {
     let error = match error {
         ClientWriteError::ForwardToLeader(leader) => {
@@ -381,9 +390,7 @@ fn refused(raft: &Raft, error: ClientWriteError<NodeId, BasicNode>) -> Error {
         ClientWriteError::ChangeMembershipError(error) => error,
     };
     let text = match error {
-        ChangeMembershipError::InProgress(_) => {
-            "another metaserver membership change is in progress: try again in a moment".to_owned()
-        }
+        ChangeMembershipError::InProgress(_) => return busy(),
         ChangeMembershipError::EmptyMembership(_) => {
             "cannot remove the last metaserver".to_owned()
         }

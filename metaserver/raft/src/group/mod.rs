@@ -41,6 +41,8 @@ pub struct Raft {
     pub(crate) seed_peers: BTreeMap<ServerId, String>,
     pub(crate) eligibility: Arc<VoteEligibility>,
     pub(crate) membership_cache: MembershipCache,
+    /// Held during a membership change that this metaserver leads.
+    pub(crate) changing_members: tokio::sync::Mutex<()>,
     pub(crate) term_recovery: TermRecovery,
     pub(crate) timer: Arc<ElectionTimer>,
     pub(crate) arrivals: Arrivals,

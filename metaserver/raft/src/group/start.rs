@@ -197,6 +197,7 @@ impl Raft {
             term_recovery: TermRecovery::default(),
             timer,
             arrivals: Arrivals::default(),
+            changing_members: tokio::sync::Mutex::default(),
             retention,
             acknowledged,
             peers: Peers::new(options.dir),

@@ -1,6 +1,7 @@
 //! Adding and removing members.
 
 use super::*;
+use std::task::{Context, Poll, Waker};
 
 #[test]
 fn a_new_member_gets_a_snapshot_where_the_log_is_purged_and_then_votes_while_others_write() {
@@ -94,6 +95,39 @@ fn members_are_replaced_one_after_the_other_under_load_the_leader_included() {
         assert!(all.len() > 100, "only {} were answered", all.len());
         group.stop().await;
     });
+}
+
+/// A change of voters has two steps, and its task can be delayed between them while the periodic task runs.
+#[test]
+fn a_removal_succeeds_however_its_steps_interleave_with_settling() {
+    for (pause, removes_leader) in (1..=8).flat_map(|pause| [(pause, false), (pause, true)]) {
+        simulate(async move || {
+            let mut group = Group::started(steady, Duration::from_millis(2)).await;
+            let id = group.leader().await;
+            group.settle().await;
+            let gone = if removes_leader { id } else { group.followers(id)[0] };
+            let leader = group.raft(id);
+            let mut removal = leader.remove_member(gone);
+            let mut context = Context::from_waker(Waker::noop());
+            let mut settling = tokio::task::JoinSet::new();
+            let outcome = loop {
+                if let Poll::Ready(outcome) = removal.as_mut().poll(&mut context) {
+                    break outcome;
+                }
+                tokio::time::sleep(Duration::from_millis(pause * pause)).await;
+                let leader = Arc::clone(&leader);
+                settling.spawn(async move { leader.settle_members().await });
+                tokio::task::yield_now().await;
+            };
+            outcome.unwrap_or_else(|error| panic!("pause {pause}, metaserver {gone}: {error}"));
+            settling.join_all().await;
+            let rest = group.followers(gone);
+            let members = group.raft(group.leader_of(&rest).await).members();
+            assert!(members.iter().map(|member| member.id).eq(rest));
+            group.kill(gone).await;
+            group.stop().await;
+        });
+    }
 }
 
 /// All members in the newest snapshot have been removed, so none of them can report the leader or the term.
