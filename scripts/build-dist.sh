@@ -14,6 +14,8 @@ elif [ $# -gt 0 ]; then
   echo "usage: $0 [--arch ARCH]" >&2
   exit 2
 fi
+quarry_rust
+quarry_has_target || rustup target add "$CARGO_BUILD_TARGET" >&2
 export QUARRY_ROCKSDB=source
 quarry_build_setup
 scripts/at-fixed-path.sh cargo build --locked --profile dist -p quarry-cli >&2

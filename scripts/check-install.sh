@@ -27,11 +27,11 @@ trap clean_up EXIT
 cd "$work"
 
 if [ "$*" = python ]; then
-  quarry_install python3-venv
+  quarry_require python3
   git clone --quiet "$repository" clone
   python3 -m venv venv
   venv/bin/pip wheel --no-deps ./clone/python
-  venv/bin/pip install ./quarry_fs-*-cp311-abi3-*.whl
+  venv/bin/pip install ./quarry_fs-*-cp315-abi3-*.whl
   ls venv/lib/*/site-packages/quarry/{py.typed,_native.pyi}
   venv/bin/python -c 'import fsspec; print(fsspec.filesystem("quarry"))'
   exit

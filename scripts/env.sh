@@ -19,6 +19,17 @@ quarry_install() {
   quarry_as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "${missing[@]}" >/dev/null
 }
 
+# Fails unless the program $1 has at least the version below, which is newer than Debian 12's.
+quarry_require() {
+  local -A minimums=([gcc]=16 [go]=1.27 [javac]=25 [mvn]=3.10 [node]=26 [python3]=3.15)
+  local -A version_flags=([gcc]=-dumpfullversion [go]=version)
+  local wanted=${minimums[$1]} found
+  found=$("$1" "${version_flags[$1]:---version}" 2>/dev/null | grep -oE '[0-9]+(\.[0-9]+)*\.[0-9]+' | sed -n 1p) || true
+  printf '%s\n' "$wanted" "${found:-0}" | sort --version-sort --check=quiet && return
+  echo "$1 $wanted or newer is needed, and PATH has ${found:-none}" >&2
+  return 1
+}
+
 # Rust of at least the version that Cargo.toml names.
 quarry_rust() {
   local wanted found
@@ -37,27 +48,18 @@ quarry_rust() {
 # it, and the array quarry_emulator is the command that runs its programs.
 # shellcheck disable=SC2034
 quarry_target() {
-  local native target=aarch64-unknown-linux-gnu version=1.94.0
-  local root=$quarry_cache/tools/rust-arm64-$version
+  local native target=aarch64-unknown-linux-gnu
   native=$(dpkg --print-architecture)
   quarry_emulator=()
   [ "$1" != "$native" ] || return 0
   [ "$native $1" = 'amd64 arm64' ] || { echo "cannot build for '$1' on $native: only for arm64 on amd64" >&2 && exit 2; }
   quarry_install g++-aarch64-linux-gnu qemu-user
-  quarry_rust
-  if ! [ -d "$(rustc --print target-libdir --target $target)" ]; then
-    if command -v micromamba >/dev/null; then
-      # A standard library works only with the compiler that built it.
-      [ -x "$root/bin/rustc" ] || micromamba create -q -y -p "$root" -c conda-forge --no-deps \
-        {rust,rust-std-x86_64-unknown-linux-gnu,rust-std-$target}=$version >&2
-      export PATH=$root/bin:$PATH
-    else
-      rustup target add $target >&2
-    fi
-  fi
   export CARGO_BUILD_TARGET=$target CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
   quarry_emulator=(qemu-aarch64 -L /usr/aarch64-linux-gnu)
 }
+
+# Whether Rust has the standard library for CARGO_BUILD_TARGET.
+quarry_has_target() { [ -d "$(rustc --print target-libdir ${CARGO_BUILD_TARGET:+--target "$CARGO_BUILD_TARGET"})" ]; }
 
 # Everything that a build needs.
 quarry_build_setup() {

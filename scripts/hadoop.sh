@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs Hadoop for the tests and examples of the HDFS gateway, and runs its programs.
 #
-#   scripts/hadoop.sh install                       Java and the jars of tests/hdfs/pom.xml, once per machine
+#   scripts/hadoop.sh install                       the jars of tests/hdfs/pom.xml, once per machine
 #   scripts/hadoop.sh clients                       the Go and Rust HDFS clients; prints the folder of their programs
 #   scripts/hadoop.sh classpath                     prints the class path
 #   scripts/hadoop.sh run [-JVM_OPTION...] CLASS [ARGUMENT...]
@@ -50,9 +50,10 @@ once() {
 
 download_jars() {
   echo "installing ${application:-Hadoop}, once for this machine"
-  command -v mvn >/dev/null || quarry_install maven
+  quarry_require javac
+  quarry_require mvn
   mvn --batch-mode --quiet --file "$sources/pom.xml" -DoutputDirectory="$1" \
-    org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies
+    org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies
   [ -z "$application" ] || return 0
   # The rest of this jar would shadow resources of the others.
   (cd "$1" && jar xf hadoop-hdfs-*-test-sources.jar contract/hdfs.xml && rm hadoop-hdfs-*-test-sources.jar &&
@@ -60,30 +61,21 @@ download_jars() {
 }
 
 compile_classes() {
-  javac -J-XX:TieredStopAtLevel=1 -J-XX:+UseSerialGC -proc:none -cp "$jars/*" -d "$1" "$sources"/*.java
+  javac -J-XX:TieredStopAtLevel=1 -J-XX:+UseSerialGC --release 25 -proc:none -cp "$jars/*" -d "$1" "$sources"/*.java
   cp "${settings[@]}" "$1"
 }
 
 build_clients() {
   echo "installing the Go and Rust HDFS clients, once for this machine"
-  quarry_install python3-venv
+  quarry_require python3
   python3 -m venv "$1"
   "$1/bin/pip" install --quiet --disable-pip-version-check 'hdfs-native==0.14.7'
-  # Debian 12's Go is too old for the client's dependencies.
-  if ! command -v go >/dev/null && command -v micromamba >/dev/null; then
-    micromamba create -q -y -p "$1/go" -c conda-forge go-nocgo
-    PATH=$1/go/bin:$PATH
-  fi
-  if ! command -v go >/dev/null; then
-    echo "the Go HDFS client needs a current Go: install one, or micromamba"
-    exit 1
-  fi
+  quarry_require go
   GOBIN=$1/bin go install github.com/colinmarc/hdfs/v2/cmd/hdfs@v2.9.0
 }
 
 # Sets $classpath.
 install() {
-  command -v javac >/dev/null || quarry_install openjdk-17-jdk-headless >&2
   jars=$cache/jars-$(digest "$sources/pom.xml")
   once "$jars" download_jars
   classes=$cache/classes-$(digest "$sources/pom.xml" "${settings[@]}" "$sources"/*.java)

@@ -33,7 +33,7 @@ for name in "$@"; do
     rsync) quarry_install rsync attr acl ;;
     fio) quarry_install fio ;;
     editors) quarry_install vim ;;
-    python) quarry_install python3-venv ;;
+    python) quarry_require python3 ;;
   esac
 done
 [ -n "${QUARRY_BINARY:-}" ] || quarry_build_release

@@ -28,6 +28,33 @@ cd "$(dirname "$0")/.."
 # shellcheck source=scripts/env.sh
 . scripts/env.sh
 
+# unpack DIRECTORY PACKAGE...: extracts Debian packages, once. Private lists leave this machine's architectures as they are.
+unpack() (
+  [ ! -d "$1" ] || exit 0
+  rm -rf "$1.partial"
+  mkdir -p "$1.partial/partial"
+  cd "$1.partial"
+  options=(-qq -o 'APT::Architectures=amd64,arm64' -o "Dir::State::Lists=$PWD" -o "Dir::Cache=$PWD")
+  apt-get "${options[@]}" update
+  apt-get "${options[@]}" download "${@:2}"
+  for package in *.deb; do dpkg-deb --extract "$package" .; done
+  mv "$1.partial" "$1"
+)
+
+# Prints the dependencies of the Debian package $1 whose names start with $2.
+dependency() { apt-cache depends "$1" | grep -oP "Depends: \K$2.*"; }
+
+# Selects Debian's Rust, which has the standard library for arm64. It may be older than the version that Cargo.toml names.
+use_debian_rust() {
+  local runtime root
+  runtime=$(dependency libstd-rust-web-dev libstd-rust)
+  root=$quarry_cache/tools/$runtime
+  quarry_install "$(dependency "$runtime" libllvm)"
+  unpack "$root" rustc-web "$runtime" libstd-rust-web-dev:{amd64,arm64}
+  export RUSTC=$root/usr/bin/rustc LD_LIBRARY_PATH=$root/usr/lib/x86_64-linux-gnu
+  echo "test-arm64: the installed Rust lacks $CARGO_BUILD_TARGET, so this uses Debian's $("$RUSTC" --version)" >&2
+}
+
 quarry_install curl faketime iproute2 jq python3
 if [ -z "$native" ]; then
   scripts/at-fixed-path.sh scripts/setup/for-tests.sh binary
@@ -35,23 +62,18 @@ if [ -z "$native" ]; then
 fi
 quarry_target arm64
 if [ -z "$binary" ]; then
+  quarry_rust
+  quarry_has_target || use_debian_rust
   # The profile's level applies to C code. The compiler's flag also overrides the levels of single crates.
   QUARRY_ROCKSDB=unoptimized CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_OPT_LEVEL=0 \
     CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUSTFLAGS='-C opt-level=0' RUSTC_WRAPPER=$PWD/scripts/rustc/emulated.sh \
-    scripts/at-fixed-path.sh cargo build --locked -p quarry-cli
+    scripts/at-fixed-path.sh cargo build --locked --ignore-rust-version -p quarry-cli
   binary=$CARGO_TARGET_DIR/$CARGO_BUILD_TARGET/debug/quarry
 fi
 
-# The fixtures need a clock that is set back. Private package lists leave this machine's architectures as they are.
+# The fixtures need a clock that is set back.
 faketime=$quarry_cache/tools/libfaketime-arm64
-[ -d "$faketime/usr" ] || (
-  mkdir -p "$faketime/partial"
-  cd "$faketime"
-  options=(-qq -o APT::Architecture=arm64 -o APT::Architectures=arm64 -o "Dir::State::Lists=$PWD" -o "Dir::Cache=$PWD")
-  apt-get "${options[@]}" update
-  apt-get "${options[@]}" download libfaketime
-  dpkg-deb --extract libfaketime_*.deb .
-)
+unpack "$faketime" libfaketime:arm64
 
 # The namespaces provide the ports and the path that the fixtures name, and end all processes with the script.
 exec timeout --foreground --verbose --signal KILL 1h unshare --mount --net --pid --kill-child --mount-proc scripts/package/emulated.sh \

@@ -229,11 +229,13 @@ macro_rules! slotted {
 
 slotted!(
     /// A file, directory or other object: 16 bits of slot, 48 of sequence, never reused.
-    InodeId, "i"
+    InodeId,
+    "i"
 );
 slotted!(
     /// A chunk: 16 bits of slot, 48 of sequence, never reused.
-    ChunkId, "c"
+    ChunkId,
+    "c"
 );
 
 impl InodeId {

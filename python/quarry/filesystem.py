@@ -3,8 +3,6 @@
 # fsspec has no type annotations.
 # mypy: allow-subclassing-any, disable-error-code="import-not-found,import-untyped"
 
-from __future__ import annotations
-
 import errno
 import glob
 import hashlib
@@ -25,7 +23,16 @@ from fsspec.spec import AbstractFileSystem
 
 from . import _native, connections
 from .links import Trees
-from .paths import SNAPSHOT_FOLDER, Path, check_removable, decode, encode, native, normalize, umask
+from .paths import (
+    SNAPSHOT_FOLDER,
+    Path,
+    check_removable,
+    decode,
+    encode,
+    native,
+    normalize,
+    umask,
+)
 from .reading import ReadFile
 from .transaction import Transaction
 from .watching import Watcher

@@ -1,9 +1,8 @@
 """Paths and URLs, and the process's umask."""
 
 import os
-from typing import TypeAlias
 
-Path: TypeAlias = str | os.PathLike[str]
+type Path = str | os.PathLike[str]
 
 SNAPSHOT_FOLDER = ".snapshot"
 

@@ -3,8 +3,6 @@
 # fsspec has no type annotations.
 # mypy: allow-subclassing-any, disable-error-code="import-not-found,import-untyped"
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any

@@ -1,12 +1,10 @@
 """Follows the changes below a directory."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterator
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Any
+from typing import Any, Self
 
 from . import _native
 from .paths import SNAPSHOT_FOLDER, decode
@@ -67,7 +65,7 @@ class Watcher:
         """Deletes a temporary cursor. It does not acknowledge the last batch."""
         self._watcher.close()
 
-    def __enter__(self) -> Watcher:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(

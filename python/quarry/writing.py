@@ -1,7 +1,5 @@
 """Files that are open for writing or appending."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

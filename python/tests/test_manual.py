@@ -12,4 +12,4 @@ def test_the_examples_run(tmp_path, monkeypatch) -> None:
     assert len(blocks) >= 4
     variables: dict[str, object] = {}
     for number, block in enumerate(blocks, 1):
-        exec(compile(block, f"example {number} of {PAGE.name}", "exec"), variables)
+        exec(compile(block, f"example {number} of {PAGE.name}", "exec"), variables)  # noqa: S102

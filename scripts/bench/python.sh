@@ -14,7 +14,8 @@ parent=$(realpath "${2:-/var/tmp}")
 cd "$(dirname "$0")/../.."
 # shellcheck source=scripts/env.sh
 . scripts/env.sh
-quarry_install gcc python3-venv
+quarry_install gcc
+quarry_require python3
 quarry_rust
 
 scratch=$(mktemp -d "$parent/quarry-python.XXXXXX")

@@ -9,7 +9,7 @@ cd "$(dirname "$0")/../.."
 
 quarry_install python3 cmake
 # The tool reads the rustdoc JSON of recent compilers only.
-quarry_tool cargo-semver-checks 0.49.0
+quarry_tool cargo-semver-checks 0.52.0
 current=$CARGO_TARGET_DIR/api
 quarry_api_json "$current"
 status=0

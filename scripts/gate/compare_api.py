@@ -65,7 +65,7 @@ def incompatibilities(released: Path, current: Path) -> list[str]:
             Path(scratch, side).write_bytes(load(file))
             command += [f"--{side}-rustdoc", f"{scratch}/{side}"]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
-    failures = re.findall(r"^--- failure (\w+):.*?^Failed in:\n((?:  [^\n]*\n)+)", done.stdout, re.M | re.S)
+    failures = re.findall(r"(?ms)^--- failure (\w+):.*?^Failed in:\n((?:  [^\n]*\n)+)", done.stdout)
     if done.returncode != 0 and not (failures and "Summary" in done.stderr):
         sys.exit(f"cargo-semver-checks failed on {current.stem}:\n{done.stdout}{done.stderr}")
     return sorted({f"{lint}: {line.strip()}" for lint, lines in failures for line in lines.splitlines()})

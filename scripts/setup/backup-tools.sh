@@ -7,11 +7,11 @@ cd "$(dirname "$0")/../.."
 tools=$quarry_cache/backup-tools
 if ! [ -e "$tools/done" ]; then
   echo "installing moto, once for this machine" >&2
-  quarry_install python3-venv
+  quarry_require python3
   rm -rf "$tools"
   python3 -m venv "$tools"
   "$tools/bin/pip" install --quiet --disable-pip-version-check \
-    'moto[s3,server]~=5.1.0' zstandard blake3 cryptography argon2-cffi >&2
+    'moto[s3,server]~=5.2.7' zstandard blake3 cryptography argon2-cffi >&2
   touch "$tools/done"
 fi
 echo "$tools/bin"

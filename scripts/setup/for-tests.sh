@@ -10,6 +10,7 @@ case ${1:-} in
   system)
     quarry_install iproute2 nftables xfsprogs btrfs-progs e2fsprogs util-linux procps faketime acl attr libcap2-bin fuse3 \
       util-linux-extra exfatprogs exfat-fuse tzdata curl openssl python3
+    quarry_require gcc
     ;;
   # --workspace selects the features of the dependencies that the tests need.
   binary) cargo build --locked --workspace --bin quarry ;;

@@ -25,7 +25,7 @@ if ! [ -x "$root/bin/csi-sanity" ]; then
   echo "installing Kubernetes, Helm and csi-sanity, once for this machine" >&2
   rm -rf "$root"
   packages=(kubernetes-{server,node,client}"=1.34.3" kubernetes-helm=4.2.0)
-  command -v go >/dev/null || packages+=(go-nocgo)
+  quarry_require go
   micromamba create -q -y -p "$root" -c conda-forge "${packages[@]}" >&2
   go install github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity@v5.6.0
 fi

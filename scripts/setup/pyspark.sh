@@ -15,8 +15,8 @@ if ! [ -d "$root" ]; then
 fi
 if ! [ -d "$root" ]; then
   echo "installing pyspark $version, once for this machine" >&2
-  command -v java >/dev/null || quarry_install default-jre-headless
-  python3 -m pip --version >/dev/null 2>&1 || quarry_install python3-pip
+  quarry_require javac
+  quarry_require python3
   # An interrupted download must not look like an installation.
   rm -rf "$root.partial"
   python3 -m pip install --quiet --disable-pip-version-check --no-compile --root-user-action ignore \

@@ -44,8 +44,8 @@ from_source() {
   env -u ROCKSDB_LIB_DIR -u ROCKSDB_STATIC CARGO_PROFILE_RELEASE_DEBUG=false \
     QUARRY_CXX="${CXX:-${tools}g++}" CXX="$PWD/scripts/setup/rocksdb-c++.sh" \
     cargo build --locked --release -p librocksdb-sys --target-dir "$work/target" &&
-    cp "$work/target/$target"/release/build/*/out/librocksdb.a "$work/lib" &&
-    "${tools}gcc" -O2 -fPIC -c scripts/setup/arc4random.c -o "$work/lib/arc4random.o" &&
+    cp "$work/target/$target"/release/build/librocksdb-sys/*/out/librocksdb.a "$work/lib" &&
+    "${tools}gcc" -std=gnu2x -O2 -fPIC -c scripts/setup/arc4random.c -o "$work/lib/arc4random.o" &&
     echo 'GROUP(-l:arc4random.o -l:libstdc++.a AS_NEEDED(-lm))' >"$work/lib/libstdc++.so"
 }
 

@@ -10,11 +10,11 @@ cd "$(dirname "$0")/../.."
 # shellcheck source=scripts/env.sh
 . scripts/env.sh
 
-python_basics=('boto3[crt]==1.44.5' 'pytest==9.2.0')
-python_tools=('polars==2.1.0' 'deltalake==1.6.6' 's3cmd==2.4.0' 'django==5.2.20' 'django-storages==1.14.6')
+python_basics=('boto3[crt]==1.45.15' 'pytest==9.2.0')
+python_tools=('polars==2.2.0' 'deltalake==1.8.0' 's3cmd==2.4.0' 'django==6.1.4' 'django-storages==1.14.6')
 # DuckDB would download its S3 support at run time. conda-forge has it as a package.
 programs=(awscli=2.36.47 rclone=1.73.3 duckdb-cli=1.5.1 duckdb-extension-httpfs=1.5.1 minio-client=2025.08.13.08.35.41)
-javascript=(@aws-sdk/{client-s3,lib-storage,s3-presigned-post,s3-request-presigner}@3.1184.0)
+javascript=(@aws-sdk/{client-s3,lib-storage,s3-presigned-post,s3-request-presigner}@3.1197.0)
 
 if [ $# -gt 1 ] || [ "${1---all}" != --all ]; then
   echo "usage: $0 [--all]" >&2
@@ -36,7 +36,7 @@ once() {
 pip_install() { "$root/bin/python3" -m pip install --quiet --disable-pip-version-check "$@"; }
 
 install_basics() {
-  quarry_install python3-venv
+  quarry_require python3
   python3 -m venv "$root"
   pip_install "$@"
 }
@@ -56,16 +56,16 @@ install_programs() {
 }
 
 install_javascript() {
-  command -v npm >/dev/null || quarry_install nodejs npm
+  quarry_require node
   npm install --prefix "$root" --ignore-scripts --no-audit --no-fund --loglevel=error "$@"
 }
 
 # Hadoop's S3A connector, with the AWS SDK that it depends on. The argument only identifies the version.
 install_s3a() {
-  command -v mvn >/dev/null || quarry_install maven
+  quarry_require mvn
   rm -rf "$root/s3a"
   mvn --batch-mode --quiet --file tests/s3/pom.xml -DoutputDirectory="$root/s3a" \
-    org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies
+    org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies
 }
 
 once install_basics "${python_basics[@]}"

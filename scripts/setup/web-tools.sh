@@ -6,7 +6,7 @@ cd "$(dirname "$0")/../.."
 # shellcheck source=scripts/env.sh
 . scripts/env.sh
 
-command -v npm >/dev/null || quarry_install nodejs npm
+quarry_require node
 if [ "${1:-}" = --browser ]; then
   command -v "${QUARRY_CHROMIUM:-chromium}" >/dev/null || quarry_install chromium fonts-dejavu-core
 fi

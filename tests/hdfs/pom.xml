@@ -66,21 +66,21 @@
       <classifier>tests</classifier>
     </dependency>
     <dependency>
-      <groupId>org.bouncycastle</groupId><artifactId>bcpkix-jdk18on</artifactId><version>1.82</version>
+      <groupId>org.bouncycastle</groupId><artifactId>bcpkix-jdk18on</artifactId><version>1.87</version>
     </dependency>
     <!-- TeraSort. This release of it runs on the Hadoop above. -->
     <dependency>
-      <groupId>org.apache.hadoop</groupId><artifactId>hadoop-mapreduce-examples</artifactId><version>3.4.2</version>
+      <groupId>org.apache.hadoop</groupId><artifactId>hadoop-mapreduce-examples</artifactId><version>3.4.3</version>
       <exclusions><exclusion><groupId>*</groupId><artifactId>*</artifactId></exclusion></exclusions>
     </dependency>
     <dependency>
-      <groupId>org.junit.jupiter</groupId><artifactId>junit-jupiter</artifactId><version>5.14.1</version>
+      <groupId>org.junit.jupiter</groupId><artifactId>junit-jupiter</artifactId><version>6.1.3</version>
     </dependency>
     <dependency>
-      <groupId>org.junit.platform</groupId><artifactId>junit-platform-launcher</artifactId><version>1.14.1</version>
+      <groupId>org.junit.platform</groupId><artifactId>junit-platform-launcher</artifactId><version>6.1.3</version>
     </dependency>
     <dependency>
-      <groupId>org.mockito</groupId><artifactId>mockito-core</artifactId><version>4.11.0</version>
+      <groupId>org.mockito</groupId><artifactId>mockito-core</artifactId><version>5.24.0</version>
     </dependency>
     <!-- Hadoop's tests call methods that later releases of AssertJ lack. -->
     <dependency>

@@ -41,5 +41,5 @@ def node():
     os.environ["KUBECONFIG"] = str(folder / "config")
     run(HERE / "node.sh", cwd=folder)
     yield folder
-    subprocess.run("kubectl get pods -o wide; kubectl events --types Warning | tail -n 20", shell=True)
-    subprocess.run("tail -n 8 /var/log/pods/*/*/*.log", shell=True)
+    subprocess.run("kubectl get pods -o wide; kubectl events --types Warning | tail -n 20", shell=True, check=False)
+    subprocess.run("tail -n 8 /var/log/pods/*/*/*.log", shell=True, check=False)

@@ -15,7 +15,7 @@ FAILED_PRECONDITION, UNAVAILABLE = 9, 14
 
 def run(*command, fails=False, **options):
     """Returns the output of a command, or its messages if it must fail."""
-    done = subprocess.run([str(word) for word in command], capture_output=True, text=True, **options)
+    done = subprocess.run([str(word) for word in command], capture_output=True, text=True, check=False, **options)
     assert bool(done.returncode) == fails, f"{command}: {done.stdout[-8000:]}{done.stderr[-8000:]}"
     return done.stderr if fails else done.stdout
 
@@ -72,7 +72,7 @@ class Csi:
         command += ["-H", "content-type: application/grpc", "--data-binary", "@-"]
         command.append(f"http://localhost/csi.v1.{self.service}/{method}")
         frame = len(body).to_bytes(5, "big") + body
-        done = subprocess.run(command, input=frame, capture_output=True, cwd=self.socket.parent)
+        done = subprocess.run(command, input=frame, capture_output=True, cwd=self.socket.parent, check=False)
         headers = unquote(done.stderr.decode())
         assert f"grpc-status: {status}" in headers.splitlines(), headers
         return headers if status else done.stdout[5:]

@@ -20,7 +20,7 @@ class Site:
         return run(*self.command(*words), **options)
 
     def json(self, *words):
-        done = subprocess.run(self.command(*words, "--json"), capture_output=True, text=True)
+        done = subprocess.run(self.command(*words, "--json"), capture_output=True, text=True, check=False)
         assert done.stdout, done.stderr
         return json.loads(done.stdout)
 

@@ -13,7 +13,20 @@ import boto3
 import kube
 import pytest
 from harness import MIB, Csi, eventually, run
-from kube import CHART, IMAGE, admin, apply, claim, component, field, helm, shell, start_pod, start_user, wait_for_servers
+from kube import (
+    CHART,
+    IMAGE,
+    admin,
+    apply,
+    claim,
+    component,
+    field,
+    helm,
+    shell,
+    start_pod,
+    start_user,
+    wait_for_servers,
+)
 
 
 def s3(address, key, secret):
@@ -103,7 +116,7 @@ def test_pods_write_through_restarts_an_upgrade_and_a_rollback(release):
     assert len(set(field(".items[*].status.podIP", *servers).split()) - addresses) == 6
     shell("a", "touch /data/stop")
     for pod, other in ("ab", "ba"):
-        eventually(lambda: shell(pod, f"cat /data/{other}.count"))
+        eventually(lambda pod=pod, other=other: shell(pod, f"cat /data/{other}.count"))
         shell(pod, f"cd /data; seq $(cat {other}.count) | cmp - {other}; head -c 101376 /bin/sh | cmp - {other}.bin")
 
 

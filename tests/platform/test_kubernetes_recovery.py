@@ -8,7 +8,15 @@ from concurrent.futures import ThreadPoolExecutor
 import kube
 import pytest
 from harness import REPOSITORY, eventually, run
-from kube import admin, component, field, lose_volumes, shell, wait_for_log, wait_for_servers
+from kube import (
+    admin,
+    component,
+    field,
+    lose_volumes,
+    shell,
+    wait_for_log,
+    wait_for_servers,
+)
 
 HOOK = "job/quarry-credentials"
 METASERVERS = [f"quarry-metaserver-{number}" for number in range(3)]
@@ -63,7 +71,7 @@ def test_guard_waits_for_a_metaserver_but_lets_a_failed_upgrade_roll_back():
         wait_for_log(f"quarry-{role}-2", "junk")
         # While one server is away, another that has restarted is not ready.
         probe = f"cd /tmp; rm -f redundant; kubernetes.sh ready {role}"
-        eventually(lambda: "waiting until all" in shell(f"quarry-{role}-1", probe, fails=True))
+        eventually(lambda role=role, probe=probe: "waiting until all" in shell(f"quarry-{role}-1", probe, fails=True))
     run("helm", "rollback", "quarry", "--wait")
     assert authority() == key and field(".data", "secret/quarry-csi") != issued
     assert "Delete=false" in field(".metadata.annotations", "pvc/data-quarry-dataserver-2")

@@ -68,7 +68,7 @@ def change(top, outside, rng, count):
                     os.setxattr(one, "user.note", rng.randbytes(5))
                     os.removexattr(other, "user.note")
                 case 18:
-                    subprocess.run(["setfacl", rng.choice(["-b", "-mu:7:r", "-md:g:8:rw"]), one], capture_output=True)
+                    subprocess.run(["setfacl", rng.choice(["-b", "-mu:7:r", "-md:g:8:rw"]), one], capture_output=True, check=False)
                 case 19:
                     away = outside / rng.choice("xy")
                     away.rename(new) if os.path.lexists(away) else file.rename(away)
@@ -105,7 +105,7 @@ def lose(site, data):
     assert damaged
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("QUARRY_SEEDS", 2))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("QUARRY_SEEDS", "2"))))
 def test_random_changes_through_kills_and_failovers(primary, standby, seed):
     rng, name, path = random.Random(seed), f"tree{seed}", f"/tree{seed}"
     source, target, links = primary, standby, "H"
@@ -137,7 +137,7 @@ def test_random_changes_through_kills_and_failovers(primary, standby, seed):
     assert not verify(target, source, path, "--deep")
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("QUARRY_SEEDS", 1))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("QUARRY_SEEDS", "1"))))
 def test_random_differences_are_repaired_through_kills(primary, standby, seed):
     rng, name, path = random.Random(seed), f"repair{seed}", f"/repair{seed}"
     top, outside = primary.root / name, primary.root / f"{name}-outside"
@@ -368,7 +368,7 @@ def test_lost_data_is_copied_only_from_the_end_that_has_it(primary, standby):
     assert losses("--deep") == remaining | {"here": (None, "lost"), "link": (None, "lost")}
     assert standby.mirror(primary, "/lost")["bytes"] == 3 * MIB
     for site in primary, standby:
-        subprocess.run(site.command("scrub", "start", "--wait"), capture_output=True)
+        subprocess.run(site.command("scrub", "start", "--wait"), capture_output=True, check=False)
     assert losses() == remaining
     standby("mirror", "verify", "/lost", "--from", primary.file, fails=True)
 
@@ -391,7 +391,7 @@ def test_no_rollback_puts_lost_data_over_a_readable_file(primary, tmp_path):
         lose(standby, data)
         # A read makes the disk record the damage. A check changes nothing.
         standby("cat", "/repaired/ledger", fails=True)
-        eventually(lambda: b"lost file" in subprocess.run(standby.command("fsck"), capture_output=True).stdout)
+        eventually(lambda: b"lost file" in subprocess.run(standby.command("fsck"), capture_output=True, check=False).stdout)
         standby("mirror", "verify", "/repaired", "--deep", "--from", primary.file, fails=True)
         (top / "video").write_bytes(os.urandom(20 * MIB))
         with standby.running("mirror", "run", "/repaired", "/repaired", "--from", primary.file, "--bwlimit=1M"):

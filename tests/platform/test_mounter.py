@@ -134,7 +134,7 @@ def node(tmp_path_factory, monkeypatch):
     yield node
     for pod in node.pods:
         pod.end()
-    subprocess.run(["quarry", "dev", "stop", "--dir", "dev"])
+    subprocess.run(["quarry", "dev", "stop", "--dir", "dev"], check=False)
 
 
 @contextmanager

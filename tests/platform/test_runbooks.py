@@ -15,7 +15,7 @@ from sites import Dev, Servers
 def follow(page, heading, cwd, **variables):
     """Runs a section's commands with these values. The test starts and stops the servers itself."""
     section = (REPOSITORY / f"docs/runbooks/{page}.md").read_text().split(f"## {heading}\n")[1].split("\n## ")[0]
-    lines = "".join(re.findall(r"```sh\n(.*?)```", section, re.S)).splitlines()
+    lines = "".join(re.findall(r"```sh\n(.*?)```", section, re.DOTALL)).splitlines()
     script = "\n".join(["systemctl() { :; }", *(line for line in lines if line.split("=")[0] not in variables)])
     return run("bash", "-euxc", script, cwd=cwd, env=os.environ | {name: str(value) for name, value in variables.items()})
 

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use quarry_common::ids::{DiskId, PgId, PoolId, ServerId};
 use quarry_common::limits::ERASURE_CHUNK_LEN_MIN;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use serde_json::{Value, from_value};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

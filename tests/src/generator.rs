@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use rustix::fs::XattrFlags;
 use std::ffi::OsStr;
 use std::fs::{self, File};

@@ -14,10 +14,11 @@ pub fn quarry() -> PathBuf {
         return binary.into();
     }
     let here = std::env::current_exe().expect("a process knows its executable");
-    // target/PROFILE/deps/TEST -> target/PROFILE/quarry
+    // target/PROFILE/build/PACKAGE/HASH/out/TEST -> target/PROFILE/quarry
     let folder = here
-        .parent()
-        .and_then(|deps| deps.parent())
+        .ancestors()
+        .find(|folder| folder.ends_with("build"))
+        .and_then(|build| build.parent())
         .expect("tests are built in a target folder");
     let binary = folder.join("quarry");
     assert!(

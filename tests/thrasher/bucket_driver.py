@@ -5,7 +5,17 @@ import math
 import time
 from posixpath import dirname, relpath
 
-from bucket_model import AREAS, BUCKET, OWNER, PUBLIC, VAULT, Entry, is_served, outline, with_deadlines
+from bucket_model import (
+    AREAS,
+    BUCKET,
+    OWNER,
+    PUBLIC,
+    VAULT,
+    Entry,
+    is_served,
+    outline,
+    with_deadlines,
+)
 from driver import CallFailed, Driver
 from interfaces import S3, Anonymous, CommandLine, Mount, Python
 from model import ADMIN, Change, Contents, Tree

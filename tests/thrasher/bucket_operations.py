@@ -6,7 +6,17 @@ import time
 from posixpath import basename, dirname, normpath
 
 from bucket_driver import BucketDriver
-from bucket_model import AREAS, BUCKET, OWNER, STRANGER, VAULT, Entry, edited, moved, named_by
+from bucket_model import (
+    AREAS,
+    BUCKET,
+    OWNER,
+    STRANGER,
+    VAULT,
+    Entry,
+    edited,
+    moved,
+    named_by,
+)
 from driver import DENIED, operation, require
 from interfaces import CommandLine, Mount, Python, WritebackMount
 from model import ADMIN

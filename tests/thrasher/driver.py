@@ -92,7 +92,7 @@ class Driver:
             return interface.call(call, *arguments)
         except (AssertionError, AttributeError, KeyError, TypeError):
             raise
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001
             raise CallFailed(f"{type(error).__name__}: {error}") from None
         finally:
             self.notice_restore()

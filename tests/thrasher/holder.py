@@ -205,7 +205,7 @@ class Holder:
                 call()
             except (AttributeError, TypeError):
                 raise
-            except Exception as error:
+            except Exception as error:  # noqa: BLE001
                 if handle.error_number and error.errno != handle.error_number:
                     yield f"{name} has failed with {error}"
             else:

@@ -59,7 +59,7 @@ class Replica:
         self.start_again()
 
     def start_again(self):
-        self.tree, self.output = Tree(), Path("replica.jsonl").open("w+b", buffering=0)
+        self.tree, self.output = Tree(), Path("replica.jsonl").open("w+b", buffering=0)  # noqa: SIM115
         self.start()
 
     def start(self):

@@ -141,7 +141,7 @@ mod tests {
     use crate::format::entry::Below;
     use quarry_common::ids::Version;
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use std::collections::{BTreeMap, BTreeSet};
 
     /// A model tree: the names in each directory, and a number that stands for the rest of each inode's state.

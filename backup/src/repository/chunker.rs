@@ -101,7 +101,7 @@ impl Chunker {
 mod tests {
     use super::*;
     use rand::rngs::SmallRng;
-    use rand::{Rng, RngCore, SeedableRng};
+    use rand::{Rng, RngExt, SeedableRng};
     use std::collections::HashSet;
 
     /// Splits `bytes` into blobs, feeding the chunker in pieces.

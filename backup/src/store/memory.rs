@@ -5,7 +5,7 @@ use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::time::Nanos;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};

@@ -76,7 +76,7 @@ impl Fill {
             dirs.push(bed.client.mkdir(&path, 0o755).await?.inode);
         }
         let mut contents = vec![0; self.size as usize];
-        rand::Rng::fill(&mut rand::rng(), contents.as_mut_slice());
+        rand::RngExt::fill(&mut rand::rng(), contents.as_mut_slice());
         let tree = Tree {
             client: bed.client.clone(),
             root: root.trimmed().into(),

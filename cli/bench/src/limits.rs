@@ -168,7 +168,7 @@ struct Aligned {
 impl Aligned {
     fn new() -> Aligned {
         let mut memory = vec![0; WRITE_LEN + ALIGNMENT];
-        rand::Rng::fill(&mut rand::rng(), memory.as_mut_slice());
+        rand::RngExt::fill(&mut rand::rng(), memory.as_mut_slice());
         let start = memory.as_ptr().align_offset(ALIGNMENT);
         Aligned { memory, start }
     }

@@ -43,7 +43,7 @@ impl Small {
                 .await?;
         }
         let mut data = vec![0; usize::try_from(self.size)?];
-        rand::Rng::fill(&mut rand::rng(), data.as_mut_slice());
+        rand::RngExt::fill(&mut rand::rng(), data.as_mut_slice());
         let data = Arc::new(data);
         let path = {
             let dir = Arc::new(bed.dir.clone());

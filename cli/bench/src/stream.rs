@@ -135,7 +135,7 @@ impl Stream {
 
     async fn write_files(&self, bed: &Bed<'_>, best: Option<f64>) -> Result<Figure> {
         let mut pattern = vec![0; PATTERN_LEN];
-        rand::Rng::fill(&mut rand::rng(), pattern.as_mut_slice());
+        rand::RngExt::fill(&mut rand::rng(), pattern.as_mut_slice());
         let pattern = Bytes::from(pattern);
         let client = bed.client.clone();
         let dir = Arc::new(bed.dir.clone());

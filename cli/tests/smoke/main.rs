@@ -7,7 +7,7 @@ use quarry_tests::compare::assert_same;
 use quarry_tests::mounts::Mount;
 use quarry_tests::processes::Processes;
 use quarry_tests::run::{feed, ok};
-use rand::RngCore;
+use rand::Rng;
 use std::fs;
 use std::path::PathBuf;
 

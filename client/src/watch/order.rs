@@ -168,7 +168,7 @@ mod tests {
     use quarry_common::wire::meta::Attr;
     use rand::rngs::StdRng;
     use rand::seq::SliceRandom;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     /// The inode at each path. Even ones are directories.
     type Tree = BTreeMap<Path, u64>;

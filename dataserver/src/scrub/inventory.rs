@@ -141,7 +141,7 @@ fn complete_ranges(
     orders: RangeInclusive<u64>,
 ) -> Vec<RangeInclusive<u64>> {
     let mut ranges: Vec<RangeInclusive<u64>> = Vec::new();
-    let mut next = Some(*orders.start()).filter(|_| rows.len().is_power_of_two());
+    let mut next = rows.len().is_power_of_two().then_some(*orders.start());
     while let Some(first) = next.filter(|first| first <= orders.end()) {
         let last = (first | (u64::MAX >> rows.len().trailing_zeros())).min(*orders.end());
         let row = &rows[first.reverse_bits() as usize & (rows.len() - 1)];
@@ -209,7 +209,10 @@ mod tests {
         }
         let split = [rows.clone(), rows.clone()].concat();
         assert_eq!(complete_ranges(&split, DiskId(1), 0..=u64::MAX), ranges);
-        assert_eq!(complete_ranges(&rows, DiskId(1), 5..=9), [5..=9]);
+        assert_eq!(
+            complete_ranges(&rows, DiskId(1), 5..=9),
+            [RangeInclusive::new(5, 9)]
+        );
         assert!(complete_ranges(&[], DiskId(1), 5..=9).is_empty());
     }
 }

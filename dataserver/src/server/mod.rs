@@ -498,7 +498,7 @@ async fn insist(metaservers: &Metaservers, body: MetaBody) -> Result<MetaReply> 
         if !matches!(error.kind(), Kind::Retry | Kind::Unavailable) {
             return Err(error);
         }
-        let due = said_at.map_or(began, |at| at).elapsed() >= LOG_EVERY;
+        let due = said_at.unwrap_or(began).elapsed() >= LOG_EVERY;
         if due || said_at.is_none() {
             match error.code {
                 Code::NotReached => tracing::warn!("{error}"),

@@ -7,7 +7,7 @@ use quarry_common::ids::{InodeId, ServerId};
 use quarry_common::limits::MESSAGE_LEN_MAX;
 use quarry_common::time::Nanos;
 use quarry_metaserver_store::{Batch, Family, Rocks, RocksOptions};
-use rand::RngCore;
+use rand::Rng;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::SystemTime;

@@ -1,6 +1,7 @@
 """The jobs by which people judge a mount: unpacking, cloning, copying, searching and removing a source tree."""
 
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 from .inputs import Inputs
@@ -62,5 +63,5 @@ def jobs(system: System, inputs: Inputs) -> Iterator[Sample]:
     there.mkdir()
     shell(PREPARE)
     for key, _, command in JOBS:
-        yield measure(lambda: shell(f'{command} || exit; sync "$here"'))
+        yield measure(partial(shell, f'{command} || exit; sync "$here"'))
         shell(CHECKS.get(key, ""))

@@ -21,7 +21,7 @@ class Sample:
     seconds: float
     cpu_seconds: float
 
-    def __add__(self, other: "Sample") -> "Sample":
+    def __add__(self, other: Sample) -> Sample:
         return Sample(self.amount + other.amount, self.seconds + other.seconds, self.cpu_seconds + other.cpu_seconds)
 
 

@@ -85,7 +85,7 @@ def needed(options: argparse.Namespace) -> set[str]:
 
 def install(name: str) -> str | None:
     """Needs the network, so it runs outside the sandbox."""
-    done = subprocess.run([Path(__file__).with_name("install.sh"), name], stdout=subprocess.PIPE, text=True)
+    done = subprocess.run([Path(__file__).with_name("install.sh"), name], stdout=subprocess.PIPE, text=True, check=False)
     if done.returncode != 0:
         log(f"{name}: FAILED: cannot install it")
         return None

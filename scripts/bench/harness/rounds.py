@@ -5,6 +5,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -85,7 +86,7 @@ class Bench:
                 if self.results.has_failed(step.rows[-1], setup.column):
                     continue
                 pending = list(step.rows)
-                if not attempt(f"{setup.column}: {step.rows[0]}", lambda: action(setup, step, pending)):
+                if not attempt(f"{setup.column}: {step.rows[0]}", partial(action, setup, step, pending)):
                     for row in pending:
                         self.results.add(row, setup.column, None)
                     if setup in self.running:

@@ -4,5 +4,6 @@ set -euo pipefail
 scripts=$(cd "$(dirname "$0")/../.." && pwd)
 # shellcheck source=scripts/env.sh
 . "$scripts/env.sh"
-quarry_install python3 iproute2 fuse3 rsync git python3-venv
+quarry_require python3
+quarry_install iproute2 fuse3 rsync git
 PYTHONPATH=$scripts/bench PYTHONDONTWRITEBYTECODE=1 exec python3 -m "harness.$1" "${@:2}"

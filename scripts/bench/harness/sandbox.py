@@ -82,7 +82,7 @@ def namespace(name: str, address: str) -> Iterator[Host]:
     host = Host(address, name)
     run(["ip", "netns", "add", name])
     try:
-        run("ip link set lo up".split(), host)
+        run(["ip", "link", "set", "lo", "up"], host)
         yield host
     finally:
         run(["ip", "netns", "delete", name])
@@ -101,12 +101,12 @@ def ethernet(name: str, count: int = LINK_HOSTS) -> Iterator[Network]:
     """Gives every server and the client a namespace on one bridge, with MTU 1500."""
     with ExitStack() as stack:
         switch, *hosts = [stack.enter_context(namespace(f"{name}-{n}", link_address(n))) for n in range(count)]
-        run("ip link add switch up type bridge".split(), switch)
+        run(["ip", "link", "add", "switch", "up", "type", "bridge"], switch)
         for host in hosts:
             port = host.namespace
             run(f"ip link add {port} master switch up type veth peer eth0 netns {port}".split(), switch)
             run(f"ip address add {host.address}/24 dev eth0".split(), host)
-            run("ip link set eth0 up".split(), host)
+            run(["ip", "link", "set", "eth0", "up"], host)
         yield Network(hosts[0], hosts[1], hosts[2:])
 
 
@@ -181,7 +181,7 @@ def rerun_inside(module: str, directory: Path, env: Mapping[str, str]) -> int:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda received, _: sys.exit(128 + received))
     scratch = tempfile.mkdtemp(prefix="quarry-bench.", dir=directory.resolve())
-    unshare = "setpriv --pdeathsig KILL unshare --mount --net --uts --pid --fork --mount-proc --kill-child".split()
+    unshare = ["setpriv", "--pdeathsig", "KILL", "unshare", "--mount", "--net", "--uts", "--pid", "--fork", "--mount-proc", "--kill-child"]
     # Settings of the user's own cluster must not reach these.
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(("QUARRY_", "HADOOP_"))}
     process = subprocess.Popen(
@@ -207,10 +207,10 @@ def prepare() -> Path:
     """Sets up the namespaces from inside, and returns the scratch directory."""
     scratch = Path(os.environ[SCRATCH_VARIABLE])
     os.environ.update({f"XDG_{kind}_HOME": str(scratch / "xdg") for kind in ("CONFIG", "DATA", "STATE")}, LC_ALL="C")
-    run("ip link set lo up".split())
+    run(["ip", "link", "set", "lo", "up"])
     run(f"ip address add {LOOPBACK.address}/32 dev lo".split())
     Path("/run/netns").mkdir(exist_ok=True)
-    run("mount -t tmpfs tmpfs /run/netns".split())
+    run(["mount", "-t", "tmpfs", "tmpfs", "/run/netns"])
     # Java looks up the name of every address that it meets.
     names = ["127.0.0.1 localhost", f"{LOOPBACK.address} bench"]
     names += [f"{link_address(number)} host{number}" for number in range(LINK_HOSTS)]

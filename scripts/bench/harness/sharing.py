@@ -73,7 +73,7 @@ def write_records(task: Task) -> int:
 def read_records(task: Task) -> int:
     with open(task.directory / "records", "rb", buffering=0) as file:
         return count(
-            map(lambda n: task.verify(n, RECORD_BYTES, os.pread(file.fileno(), RECORD_BYTES, task.offset(n))), task)
+            task.verify(n, RECORD_BYTES, os.pread(file.fileno(), RECORD_BYTES, task.offset(n))) for n in task
         )
 
 
@@ -82,7 +82,7 @@ def write_files(task: Task) -> int:
 
 
 def read_files(task: Task) -> int:
-    return count(map(lambda n: task.verify(n, FILE_BYTES, task.file(n).read_bytes()), task))
+    return count(task.verify(n, FILE_BYTES, task.file(n).read_bytes()) for n in task)
 
 
 def remove_files(task: Task) -> int:

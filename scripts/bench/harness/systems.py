@@ -15,7 +15,17 @@ from pathlib import Path
 from typing import Any
 
 from .meter import Sample, busy_cores, excluding, measure
-from .sandbox import COMMAND_TIMEOUT, Command, Failed, Host, Network, log, run, tail, wait_until
+from .sandbox import (
+    COMMAND_TIMEOUT,
+    Command,
+    Failed,
+    Host,
+    Network,
+    log,
+    run,
+    tail,
+    wait_until,
+)
 
 COPIES = 3
 
@@ -330,7 +340,7 @@ class HadoopService(System):
     slow_start = True
     client: Server
 
-    def work(self, *arguments: str | int | float) -> Sample:
+    def work(self, *arguments: str | float) -> Sample:
         """Runs an operation of Workload.java. The CPU time is that of the servers."""
         with excluding([self.client.process.pid, os.getsid(0)]):
             return measure(lambda: int(self.client.ask(*arguments)))

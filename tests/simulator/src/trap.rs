@@ -218,7 +218,6 @@ replace!(
 // These are frequent, and a signal costs microseconds.
 replace!(
     epoll_wait = SYS_epoll_wait,
-    write = SYS_write,
     sendmsg = SYS_sendmsg,
     recvmmsg = SYS_recvmmsg
 );
@@ -226,9 +225,21 @@ replace!(
     uname = SYS_uname,
     statx = SYS_statx,
     readlink = SYS_readlink,
-    close = SYS_close,
     fcntl = SYS_fcntl
 );
+
+// The compiler requires the exact signatures of these two.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn write(fd: c_int, bytes: *const c_void, len: usize) -> isize {
+    // SAFETY: the arguments are the caller's.
+    unsafe { syscall(libc::SYS_write, fd as usize, bytes as usize, len, 0, 0, 0) }
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn close(fd: c_int) -> c_int {
+    // SAFETY: the argument is the caller's.
+    unsafe { syscall(libc::SYS_close, fd as usize, 0, 0, 0, 0, 0) as c_int }
+}
 
 /// RocksDB's background threads serve all databases of the process, so they must not end with the host that started
 /// them. Unlike Rust's threads, they have no attributes.

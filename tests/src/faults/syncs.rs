@@ -16,9 +16,9 @@ impl SlowSyncs {
     /// Builds the library in `dir`, for the processes that `cluster` starts from now on. There is no delay yet.
     pub fn preload(cluster: &mut Processes<'_>, dir: &Path) -> Result<SlowSyncs> {
         let (library, control) = (dir.join("slow-syncs.so"), dir.join("slow-syncs"));
-        let flags = ["-shared", "-fPIC", "-x", "c", "-", "-o"];
+        let flags = ["-std=gnu23", "-shared", "-fPIC", "-x", "c", "-", "-o"];
         feed(
-            Command::new("cc").args(flags).arg(&library),
+            Command::new("gcc").args(flags).arg(&library),
             include_str!("syncs.c"),
         )?;
         cluster.set("LD_PRELOAD", library.display().to_string().leak());

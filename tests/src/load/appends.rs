@@ -5,7 +5,7 @@ use super::records::{Records, record};
 use super::worker::Worker;
 use bytes::Bytes;
 use quarry_client::OpenOptions;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 use std::sync::{Arc, Mutex};
 

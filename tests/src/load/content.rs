@@ -1,7 +1,7 @@
 //! File contents derived from a seed, so that they can be verified without being stored.
 
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 /// The contents of a file: a base from one seed, and later overwrites.

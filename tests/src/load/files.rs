@@ -7,7 +7,7 @@ use super::worker::{Worker, read_whole};
 use bytes::Bytes;
 use quarry_client::{OpenOptions, PublishOptions};
 use quarry_common::wire::meta::RenameMode;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 /// The maximum number of files of a worker.

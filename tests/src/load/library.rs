@@ -5,7 +5,7 @@ use super::meter::{Kind, Outcome};
 use super::worker::Worker;
 use anyhow::Result;
 use quarry_client::{Client, OpenOptions, PublishOptions};
-use rand::Rng;
+use rand::RngExt;
 use std::sync::Arc;
 
 /// The directory of the files.

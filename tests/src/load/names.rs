@@ -5,7 +5,7 @@ use super::ledger::{Change, Ledger};
 use super::meter::{Kind, Outcome};
 use super::worker::{Worker, names};
 use quarry_common::wire::meta::RenameMode;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 /// The maximum number of names of a worker.

@@ -8,7 +8,7 @@ use anyhow::Result;
 use quarry_client::{Client, Progress, Transfer, TreeOptions, TreeReport, get_tree, put_tree};
 use quarry_common::error::{Code, Error, Result as QuarryResult};
 use quarry_common::wire::meta::RenameMode;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use std::collections::BTreeMap;
 use std::fs;

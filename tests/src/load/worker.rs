@@ -6,7 +6,7 @@ use super::meter::{Kind, Meter, Outcome};
 use anyhow::Result;
 use quarry_client::{Client, OpenOptions};
 use quarry_common::error::Result as QuarryResult;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 
 use proptest::prelude::{Strategy, any};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::fs::{FallocateFlags, OFlags, RenameFlags, XattrFlags};
 
 /// The names that calls use, repeated for weight. Some are nested, and one has a trailing slash.

@@ -1,8 +1,8 @@
 //! Everything that one run shares: the cluster, the source of randomness, and the counts of events.
 
 use crate::cluster::{Cluster, Shape};
+use rand::RngExt;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -86,7 +86,7 @@ impl World {
             counts: Mutex::default(),
             fault_ahead: Notify::new(),
             has_faults: AtomicBool::new(false),
-            random: Mutex::new(SmallRng::from_os_rng()),
+            random: Mutex::new(rand::make_rng()),
         })
     }
 

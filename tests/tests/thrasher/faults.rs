@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use quarry_tests::drill::{Drill, Fault, fill};
 use quarry_tests::processes::CLIENTS;
 use quarry_tests::run::tool;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use std::fs;
 use std::path::{Path, PathBuf};

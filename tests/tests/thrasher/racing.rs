@@ -6,7 +6,7 @@ use crate::shape::Shape;
 use crate::workers::Workers;
 use anyhow::Result;
 use quarry_tests::drill::{Disks, Drill, Fault};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use rustix::process::Signal;
 use std::thread::sleep;

@@ -5,7 +5,7 @@ use crate::frontends::{Frontends, MOUNTS};
 use crate::{Thrasher, admin};
 use anyhow::{Context, Result, ensure};
 use quarry_tests::drill::Fault;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -222,7 +222,7 @@ impl Thrasher<'_> {
         let random = &mut self.drill.random;
         let count = if random.random_ratio(1, 3) { 1 } else { drives.len() };
         let percent = [93, 97, 100][random.random_range(0..3)];
-        let chosen = drives.choose_multiple(random, count);
+        let chosen = drives.sample(random, count);
         let full = chosen
             .map(|drive| DriveFault::fill(drive, percent))
             .collect::<Result<Vec<_>>>()?;

@@ -6,7 +6,7 @@ use quarry_tests::drill::{Disks, Drill, Setup};
 use quarry_tests::load::Plan;
 use quarry_tests::run::feed;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::fs;
 use std::time::Duration;
 

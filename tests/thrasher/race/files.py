@@ -9,7 +9,17 @@ import string
 import time
 from dataclasses import dataclass
 
-from contents import CELL, HEAD, PAGE, RUN, check_bytes, generate, length, show, with_zeros
+from contents import (
+    CELL,
+    HEAD,
+    PAGE,
+    RUN,
+    check_bytes,
+    generate,
+    length,
+    show,
+    with_zeros,
+)
 
 
 @dataclass

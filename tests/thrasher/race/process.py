@@ -138,7 +138,7 @@ class OpenFile:
         libc("fsync", self.writer)
 
     def open_locked(self):
-        self.locked = self.resources.enter_context(open(self.path, "rb"))
+        self.locked = self.resources.enter_context(open(self.path, "rb"))  # noqa: SIM115
         try:
             fcntl.flock(self.locked, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -183,7 +183,7 @@ class OpenFile:
 
     def publish(self, name, data):
         """Writes and renames, and closes only much later."""
-        new = self.resources.enter_context(open(self.directory / data[:7].hex(), "xb", buffering=0))
+        new = self.resources.enter_context(open(self.directory / data[:7].hex(), "xb", buffering=0))  # noqa: SIM115
         check_written(new.write(data), data)
         self.rename(new.name, name)
 
@@ -244,7 +244,7 @@ def main(mount, *names):
             reply = None, execute(*pickle.load(sys.stdin.buffer))
         except (AssertionError, AttributeError, KeyError, TypeError):
             raise
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001
             reply = f"{type(error).__name__}: {error}", None
         try:
             pickle.dump(reply, sys.stdout.buffer)

@@ -47,7 +47,7 @@ impl SlotLog {
 
     pub(crate) fn read(&self, range: SlotRange) -> Result<Vec<Slot>> {
         let bytes = self.0.read(range.offset, range.count * SLOT_LEN)?;
-        let slots = bytes.chunks_exact(SLOT_LEN).map(|slot| {
+        let slots = bytes.as_chunks::<SLOT_LEN>().0.iter().map(|slot| {
             let mut id = BlobId([0; 32]);
             id.0.copy_from_slice(&slot[..32]);
             let (numbers, _) = slot[32..].as_chunks::<4>();

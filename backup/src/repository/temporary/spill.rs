@@ -178,7 +178,7 @@ impl<const N: usize> Table<N> {
             }
         }
         let block = self.read(start, end - start)?;
-        let mut entries = block.chunks_exact(Self::ENTRY_LEN);
+        let mut entries = block.chunks(Self::ENTRY_LEN);
         let found = entries.find(|entry| entry.starts_with(key));
         Ok(found.map(|entry| decode(entry).1))
     }

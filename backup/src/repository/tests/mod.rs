@@ -27,7 +27,7 @@ use quarry_common::error::Code;
 use quarry_common::ids::{ClusterId, InodeId, Version};
 use quarry_common::time::Nanos;
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};

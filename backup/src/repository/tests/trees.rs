@@ -17,7 +17,7 @@ use quarry_common::error::Result;
 use quarry_common::ids::{ClusterId, InodeId, Version};
 use quarry_common::time::Nanos;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

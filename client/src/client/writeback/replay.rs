@@ -49,12 +49,12 @@ impl WritebackCache {
             state.journal.last_key = state.journal.last_key.max(last_key);
             state.journal.journal.replace(old)
         });
-        let sessions = facts.values().filter_map(|fact| match fact {
+        let mut sessions = facts.values().filter_map(|fact| match fact {
             Fact::Step(origin, _) => Some(origin.session),
             _ => None,
         });
         // Any earlier session has ended.
-        let session = sessions.last();
+        let session = sessions.next_back();
         if let Some(session) = session {
             let earlier = facts.values().filter(|it| matches!(it, Fact::Resumed));
             let last = RequestNumber((earlier.count() as u64 + 1) * NUMBERS_PER_PROCESS);

@@ -163,7 +163,7 @@ fn no_step_gives_access_away_whatever_is_refused() {
 fn a_new_copy_is_safe_with_any_group_and_any_inherited_acl() {
     for wanted in &variants(1) {
         for mut new in [variants(1), variants(2)].concat() {
-            let known = Some(new.gid).filter(|_| !new.has_acl());
+            let known = (!new.has_acl()).then_some(new.gid);
             let (mode, xattrs) = initial(wanted, known, Options::new(true));
             new.mode = mode;
             follow(wanted, &new, Options::new(true), Stage::Created, |_| false);

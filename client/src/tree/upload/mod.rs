@@ -279,7 +279,9 @@ async fn make_top(client: &Client, local: &Path, mode: u16, remote: &[u8]) -> Re
 
 /// Adds up the size of the tree for the progress display. The upload itself reports failures.
 fn count(local: &Path, progress: &Progress) {
-    for entry in walkdir::WalkDir::new(local).into_iter().flatten() {
+    // By default, the walk of a deep tree would take the descriptors that the upload needs.
+    let walk = walkdir::WalkDir::new(local).max_open(10);
+    for entry in walk.into_iter().flatten() {
         if entry.file_type().is_dir() {
             continue;
         }

@@ -6,7 +6,7 @@ use quarry_common::ids::InodeId;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{NewExtent, Op, SetAttr, SetTime};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 async fn made(client: &Client, path: &[u8]) -> (InodeId, Arc<SharedFile>) {
@@ -254,7 +254,7 @@ async fn the_length_never_shrinks_during_a_commit() {
     let (writer, written) = (file.clone(), Arc::new(AtomicU64::new(0)));
     let taken = written.clone();
     let writing = tokio::spawn(async move {
-        for at in 0.. {
+        for at in 0..u64::MAX {
             let ones = vec![1; 300].into();
             writer.write_at(at * 300, ones).await.unwrap();
             taken.store((at + 1) * 300, Ordering::SeqCst);

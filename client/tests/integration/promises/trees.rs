@@ -166,7 +166,8 @@ async fn a_tree_comes_back_as_it_was() {
     for entry in walkdir::WalkDir::new(&from) {
         let entry = entry.unwrap();
         let path = to.join(entry.path().strip_prefix(&from).unwrap());
-        let (meta, copy) = (entry.metadata().unwrap(), path.symlink_metadata().unwrap());
+        let meta = entry.path().symlink_metadata().unwrap();
+        let copy = path.symlink_metadata().unwrap();
         assert_eq!(
             (meta.mode(), meta.mtime()),
             (copy.mode(), copy.mtime()),

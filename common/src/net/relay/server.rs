@@ -164,9 +164,7 @@ impl Relay {
         };
         let directory = self.directory();
         let others = directory.iter().filter(|(server, _)| is_other(server));
-        let chosen = others
-            .choose_multiple(&mut rand::rng(), SUGGESTED_MAX)
-            .into_iter();
+        let chosen = others.sample(&mut rand::rng(), SUGGESTED_MAX).into_iter();
         chosen
             .map(|(server, address)| (*server, address.clone()))
             .collect()

@@ -121,9 +121,9 @@ pub fn data_prefix(offset: u32, len: u32, crcs: &[Crc]) -> Bytes {
 
 /// Reads the CRCs that follow a data frame's head.
 pub fn decode_crcs(bytes: &[u8]) -> Vec<Crc> {
-    bytes
-        .chunks_exact(4)
-        .map(|four| Crc(u32::from_le_bytes([four[0], four[1], four[2], four[3]])))
+    let (crcs, _) = bytes.as_chunks();
+    crcs.iter()
+        .map(|crc| Crc(u32::from_le_bytes(*crc)))
         .collect()
 }
 

@@ -203,7 +203,9 @@ impl Footer {
             // Either magic number is enough. They are far apart, so local damage does not erase both.
             trailer[..4] == TRAILER_MAGIC
         }) || end
-            .chunks_exact(SECTOR_LEN)
+            .as_chunks::<SECTOR_LEN>()
+            .0
+            .iter()
             .any(|sector| sector[..4] == FOOTER.magic)
     }
 }

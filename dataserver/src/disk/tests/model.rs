@@ -2,7 +2,7 @@
 
 use super::*;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
 /// The expected contents: the bytes of each chunk, or `None` for a quarantined one.

@@ -3,7 +3,7 @@
 use super::*;
 use quarry_common::ids::KeyNumber;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 fn key(disk: u32) -> Key {
     Key {
@@ -305,8 +305,8 @@ impl Chain {
                 Action::Acknowledge { point, macs } => {
                     assert!(!self.stale[hop], "a hop acknowledged in an old epoch");
                     assert_eq!(macs.len(), 3 - hop);
-                    for disk in hop..3 {
-                        assert!(self.on_disk[disk] >= point.len, "disk {disk} lacks bytes");
+                    for (disk, len) in self.on_disk.iter().enumerate().skip(hop) {
+                        assert!(*len >= point.len, "disk {disk} lacks bytes");
                     }
                     self.up[hop].push_back(ack(point, macs));
                 }

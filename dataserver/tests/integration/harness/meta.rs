@@ -248,7 +248,7 @@ fn answer(state: &State, server: ServerId, body: MetaBody) -> Result<MetaReply> 
         MetaBody::Introduce { .. } => {
             let less = |left: usize| left.checked_sub(1);
             let order = Ordering::SeqCst;
-            match state.unreached.fetch_update(order, order, less) {
+            match state.unreached.try_update(order, order, less) {
                 Ok(_) => Err(Error::new(Code::NotReached, "as the test says")),
                 Err(_) => Ok(MetaReply::Noted),
             }

@@ -19,7 +19,7 @@ use openraft::{ServerState, Vote};
 use quarry_common::ids::ShardId;
 use quarry_common::sync::lock;
 use quarry_common::{Code, Error, net};
-use rand::Rng;
+use rand::RngExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};

@@ -345,6 +345,10 @@ impl Shared {
     }
 
     /// Writes a deferred purge, after waiting until a flush of the state covers the purged entries.
+    #[expect(
+        clippy::result_large_err,
+        reason = "the callers return openraft's error"
+    )]
     async fn settle(&self) -> Result<(), StorageError> {
         let Some(log_id) = self.ends().owed else {
             return Ok(());

@@ -220,12 +220,8 @@ impl ProbeRound {
                 // Without a relay, no pipeline can go around the link between the only two hosts.
                 let is_proven =
                     inbound.len().max(outbound.len()) >= 2 || (is_last_pair && report_count >= 2);
-                Some((
-                    report_count,
-                    *id,
-                    inbound.into_iter().chain(outbound).next()?,
-                ))
-                .filter(|_| is_proven)
+                let peer = inbound.into_iter().chain(outbound).next()?;
+                is_proven.then_some((report_count, *id, peer))
             };
             let Some((_, id, cause)) = self.servers.keys().filter_map(case_against).max() else {
                 break;

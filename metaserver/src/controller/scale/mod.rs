@@ -12,7 +12,7 @@ use quarry_common::map::DiskState;
 use quarry_common::map::rules::{Domain, Rules};
 use quarry_metaserver_state::cluster::map_state::split::split_map;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use site::{MAIN, Site};
 
 #[test]

@@ -127,7 +127,7 @@ impl ShardService {
             load(&*self.kv, Family::Map, &keys::map(MapKey::Topology))?;
         let servers = topology.unwrap_or_default().0.servers.into_iter();
         let dataservers = servers
-            .choose_multiple(&mut rand::rng(), DATASERVERS_POLLED)
+            .sample(&mut rand::rng(), DATASERVERS_POLLED)
             .into_iter()
             .map(|(id, server)| (PeerName::dataserver(cluster, id), server.address));
         Ok(Some(metaservers.chain(dataservers).collect()))

@@ -20,7 +20,7 @@ use quarry_common::{acl, codec};
 use quarry_metaserver_store::entry::Entry;
 use quarry_metaserver_store::{Family, Kv, Memory, Rocks, RocksOptions};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Generates a log from a seed. It uses few names and inodes, most of which exist, so that operations conflict.
 pub(crate) struct Author {

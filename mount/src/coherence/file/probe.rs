@@ -274,7 +274,7 @@ impl Step<'_> {
             self.mark_stale();
             self.revalidate_later();
         }
-        let last_page = Some(rest_of_page(size)).filter(|_| size < self.file.size_bound);
+        let last_page = (size < self.file.size_bound).then(|| rest_of_page(size));
         let phase =
             Phase::Dropping(self.invalidate(last_page.filter(|page| !self.is_reading(page)), None));
         if let Some(running) = self.round() {

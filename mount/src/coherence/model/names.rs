@@ -193,7 +193,7 @@ impl Computer {
         preempt().await;
         self.step(Event::Locked);
         preempt().await;
-        let target = Some(self.history.borrow().version()).filter(|_| !one_in(3));
+        let target = (!one_in(3)).then(|| self.history.borrow().version());
         let version = self
             .history
             .borrow_mut()

@@ -1,7 +1,7 @@
 //! Runs the threads of a model in an order that a seed chooses. Time passes only while all of them wait.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::cell::RefCell;
 use std::ops::Range;
 use std::time::{Duration, Instant};

@@ -6,7 +6,7 @@
   <artifactId>flink-tests</artifactId>
   <version>0</version>
   <packaging>pom</packaging>
-  <properties><flink>1.20.1</flink><hadoop>3.3.6</hadoop></properties>
+  <properties><flink>2.3.0</flink><hadoop>3.5.0</hadoop></properties>
   <dependencies>
     <dependency>
       <groupId>org.apache.flink</groupId><artifactId>flink-clients</artifactId><version>${flink}</version>

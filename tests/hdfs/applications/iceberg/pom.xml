@@ -6,10 +6,10 @@
   <artifactId>iceberg-tests</artifactId>
   <version>0</version>
   <packaging>pom</packaging>
-  <properties><hadoop>3.3.6</hadoop></properties>
+  <properties><hadoop>3.5.0</hadoop></properties>
   <dependencies>
     <dependency>
-      <groupId>org.apache.iceberg</groupId><artifactId>iceberg-core</artifactId><version>1.9.2</version>
+      <groupId>org.apache.iceberg</groupId><artifactId>iceberg-core</artifactId><version>1.12.0</version>
     </dependency>
     <dependency>
       <groupId>org.apache.hadoop</groupId><artifactId>hadoop-client-api</artifactId><version>${hadoop}</version>
@@ -18,7 +18,7 @@
       <groupId>org.apache.hadoop</groupId><artifactId>hadoop-client-runtime</artifactId><version>${hadoop}</version>
     </dependency>
     <dependency>
-      <groupId>org.slf4j</groupId><artifactId>slf4j-reload4j</artifactId><version>2.0.17</version>
+      <groupId>org.slf4j</groupId><artifactId>slf4j-reload4j</artifactId><version>2.0.20</version>
     </dependency>
   </dependencies>
 </project>

@@ -1,6 +1,6 @@
 //! The bytes of a sparse file. Copies share their pages.
 
-use rand::Rng;
+use rand::RngExt;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
@@ -62,7 +62,7 @@ impl Contents {
 
     /// Applies a power cut to these synced contents. Any overwritten sector of `written` may have reached the disk. Of
     /// appended ones a prefix has, because ext4 and XFS record a length only after the data.
-    pub fn tear(&mut self, written: &Contents, random: &mut impl Rng) {
+    pub fn tear(&mut self, written: &Contents, random: &mut impl RngExt) {
         if random.random_bool(0.4) {
             return;
         }

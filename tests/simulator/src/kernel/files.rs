@@ -5,7 +5,7 @@ use super::descriptors::Object;
 use super::{Answer, Call, Kernel, SECOND, Stop, errno};
 use crate::disk::{Entry, Inode, Node, blocks_for};
 use libc::*;
-use rand::Rng;
+use rand::RngExt;
 use std::cell::{Cell, RefCell};
 use std::ops::Bound;
 use std::rc::Rc;

@@ -2,7 +2,7 @@
 
 use super::{Kernel, SECOND};
 use crate::Crash;
-use rand::Rng;
+use rand::RngExt;
 use std::ops::RangeInclusive;
 
 /// The initial readings of the clocks.

@@ -15,7 +15,7 @@ pub use network::address_of;
 use crate::disk::Files;
 use libc::*;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub const SECOND: u64 = 1_000_000_000;

@@ -5,7 +5,7 @@ use super::threads::Event;
 use super::{Answer, Call, Kernel, SECOND, Stop, errno};
 use crate::Links;
 use libc::*;
-use rand::Rng;
+use rand::RngExt;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{Ipv4Addr, SocketAddrV4};

@@ -5,7 +5,7 @@ use super::{Answer, Call, Kernel, Stop, errno};
 use crate::disk::Sync;
 use libc::{CLOCK_MONOTONIC, CLOCK_REALTIME, EAGAIN, ETIMEDOUT, FUTEX_CLOCK_REALTIME};
 use libc::{FUTEX_WAIT, FUTEX_WAIT_BITSET, FUTEX_WAKE, FUTEX_WAKE_BITSET};
-use rand::Rng;
+use rand::RngExt;
 use std::collections::BTreeMap;
 
 /// The time that each turn takes, so that a thread that polls the clock makes progress.

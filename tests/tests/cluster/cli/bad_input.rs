@@ -9,7 +9,7 @@ use quarry_tests::cluster::Dev;
 use quarry_tests::power::LoopDisk;
 use quarry_tests::processes::Processes;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::ffi::OsString;
 use std::fs;
 use std::io::Write;

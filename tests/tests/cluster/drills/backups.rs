@@ -6,7 +6,7 @@ use quarry_tests::drill::{Drill, Fault, GAP_MAX, Setup, run};
 use quarry_tests::load::Plan;
 use quarry_tests::run::{utf8, wait_until};
 use rand::seq::IndexedRandom;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -6,7 +6,7 @@ use quarry_tests::drill::{Drill, Fault, GAP_MAX, Setup, is_long, pauses, run};
 use quarry_tests::load::Plan;
 use quarry_tests::processes::CLIENTS;
 use rand::seq::IndexedRandom;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use std::fs;
 use std::process::Child;
 use std::time::{Duration, Instant};

@@ -7,7 +7,7 @@ use quarry_tests::drill::{Drill, Fault, GAP_MAX, Setup, run};
 use quarry_tests::load::Plan;
 use quarry_tests::processes::CLIENTS;
 use quarry_tests::run::tool;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rustix::process::Signal;
 use std::collections::BTreeMap;

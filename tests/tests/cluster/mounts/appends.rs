@@ -8,7 +8,7 @@ use quarry_tests::mounts::Mount;
 use quarry_tests::processes::Processes;
 use quarry_tests::run::feed;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::io::Write;

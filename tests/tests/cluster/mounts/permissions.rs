@@ -9,7 +9,7 @@ use quarry_tests::cluster::Dev;
 use quarry_tests::mounts::Mount;
 use quarry_tests::run::{quarry, tool};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::fs::XattrFlags;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;

@@ -8,7 +8,7 @@ use quarry_tests::mounts::Mount;
 use quarry_tests::power::LoopDisk;
 use quarry_tests::run::wait_until;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 use std::env;
 use std::fs::{self, File};

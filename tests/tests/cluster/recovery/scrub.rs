@@ -6,7 +6,7 @@ use quarry_tests::cluster::{Dev, Sandbox};
 use quarry_tests::damage::{Damage, Replica, replicas};
 use quarry_tests::run::wait_until;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use serde_json::Value;
 use std::fs;
 use std::path::PathBuf;

@@ -5,7 +5,7 @@ use quarry_client::{Client, ClientFile};
 use quarry_tests::mounts::Mount;
 use quarry_tests::processes::Processes;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::FileExt;

@@ -7,7 +7,7 @@ use quarry_client::{Client, ClientFile, OpenOptions, Options, Place};
 use quarry_tests::processes::Processes;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::SeekFrom;

@@ -6,7 +6,7 @@ use quarry_client::{Client, ClientFile, LeasedWriter, Place, SharedFile};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{CallKey, LeaseOp, Op, OpReply};
 use quarry_tests::processes::Processes;
-use rand::RngCore;
+use rand::Rng;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail, ensure};
 use quarry_tests::decoders::{self, Decoder};
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use rustix::time::{ClockId, clock_gettime};
 use std::collections::BTreeSet;
 use std::fs;

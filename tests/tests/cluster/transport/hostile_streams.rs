@@ -19,7 +19,7 @@ use quarry_tests::cluster::Dev;
 use quarry_tests::power::LoopDisk;
 use quinn::crypto::rustls::QuicClientConfig;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;

@@ -5,7 +5,7 @@ use quarry_client::{Client, ClientFile, Options};
 use quarry_tests::cluster::Dev;
 use quarry_tests::power::LoopDisk;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};

@@ -9,7 +9,7 @@ use quarry_client::{Client, ClientFile, Place, Volume, VolumeAccess, VolumeExten
 use quarry_common::Code;
 use quarry_tests::cluster::Dev;
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use std::collections::BTreeSet;
 
 const PAGE: usize = 4 << 10;

@@ -5,7 +5,7 @@
 use quarry_common::wire::meta::workers::{REPORT_EVERY, SharedUsage};
 use quarry_dataserver::budget::DiskBudget;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::Duration;

@@ -7,7 +7,7 @@ use quarry_common::wire::meta::balance::MovePace;
 use quarry_dataserver::repair::core::COPIES_MAX;
 use quarry_metaserver::serve::conversion_queue::{BUSY_GROUPS_MAX, Popped, Queue, Slots, Waiting};
 use quarry_metaserver_state::contents::policies::PoliciesRecord;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::index::sample;
 use std::time::Duration;
 

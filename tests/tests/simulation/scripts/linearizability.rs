@@ -12,7 +12,7 @@ use quarry_client::{Client, FileVersion, Options, Upload};
 use quarry_common::wire::meta::{Destination, RenameMode};
 use quarry_common::{Code, Error};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, HashSet};
 use std::mem::discriminant;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 
 use super::*;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// In random histories of one group, a member that reports completion has every referenced chunk that any reachable
 /// disk has.

@@ -30,7 +30,7 @@ use quarry_metaserver_state::cluster::map_state::retirement::{self, Goal, Step};
 use quarry_metaserver_state::format::reply::Reply;
 use quarry_metaserver_state::machine::command::Action;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeSet;
 
 const REPLICAS: usize = 3;

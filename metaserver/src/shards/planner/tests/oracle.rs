@@ -17,7 +17,7 @@ use quarry_metaserver_state::format::records::{DentryRecord, InodeRecord, Record
 use quarry_metaserver_state::machine::command::Action;
 use quarry_metaserver_store::{Family, KvRead, read_all};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::time::Duration;
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];

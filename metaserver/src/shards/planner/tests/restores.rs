@@ -28,7 +28,7 @@ use quarry_metaserver_state::shards::prepared;
 use quarry_metaserver_store::{Batch, Family, Kv, KvRead, Memory, read_all};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::time::Duration;

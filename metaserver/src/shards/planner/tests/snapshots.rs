@@ -32,7 +32,7 @@ use quarry_metaserver_state::shards::{commit, prepared};
 use quarry_metaserver_store::{Family, Kv, KvRead, Memory};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::{poll_fn, ready};
 use std::pin::pin;

@@ -18,7 +18,7 @@ use quarry_common::wire::meta::{
     SnapshotChange, Source, View,
 };
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
 /// The offsets around which the test writes: the start of the file and a window boundary.

@@ -337,7 +337,7 @@ fn progress_is_shown_and_an_interrupt_leaves_no_partial_file() -> Result<()> {
     let local = disk.path().join("local");
     let file = fs::File::create(&local)?;
     let mut random = vec![0; 8 << 20];
-    rand::Rng::fill(&mut rand::rng(), random.as_mut_slice());
+    rand::RngExt::fill(&mut rand::rng(), random.as_mut_slice());
     (0..32).try_for_each(|_| (&file).write_all(&random))?;
     let local = local.to_str().context("utf-8")?;
 

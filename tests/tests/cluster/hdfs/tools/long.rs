@@ -5,7 +5,7 @@ use anyhow::{Context, Result, ensure};
 use quarry_tests::cluster::start_and_wait;
 use quarry_tests::hdfs::{Gateway, Hadoop, Site, USER, checkout};
 use quarry_tests::run::{feed, ok};
-use rand::RngCore;
+use rand::Rng;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};

@@ -7,7 +7,7 @@ use quarry_tests::generator::{Scale, make};
 use quarry_tests::run::{json, ok, utf8};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::fs::{CWD, FileType, Mode};
 use std::collections::BTreeSet;
 use std::fs;

@@ -90,12 +90,14 @@ def a_crash_keeps_the_changes_in_old_directories():
         for step in range(60):
             old = draw.choice(sorted(path.relative_to(model) for path in model.glob("*/*")))
             new, action = f"d{draw.randrange(2)}/f{draw.randrange(20)}", draw.randrange(6)
-            calls = [lambda top: (top / old).rename(top / new)] if action else [lambda top: (top / old).unlink()]
-            if action > 2:
-                calls = [lambda top: (top / "d0/tmp").write_text(f"new {step}"), lambda top: (top / "d0/tmp").rename(top / new)]
-            for call in calls:
-                call(here / f"t{seed}")
-                call(model)
+            for top in (here / f"t{seed}", model):
+                if action > 2:
+                    (top / "d0/tmp").write_text(f"new {step}")
+                    (top / "d0/tmp").rename(top / new)
+                elif action:
+                    (top / old).rename(top / new)
+                else:
+                    (top / old).unlink()
             if step == 20:
                 sync(here)
             elif step == 40:
@@ -142,7 +144,7 @@ def a_machines_users_write_back_in_their_homes():
     quarry("mount", "--source", f"{Path('lab.toml').absolute()}:/home", "-o", f"allow_other,{SLOW}", home)
 
     def shell(uid, script):
-        return subprocess.run(["sh", "-ec", script], cwd=home, user=uid, group=uid, extra_groups=[]).returncode
+        return subprocess.run(["sh", "-ec", script], cwd=home, user=uid, group=uid, extra_groups=[], check=False).returncode
 
     assert shell(2001, "cd -P anna; chmod 711 .; mkdir -m 777 d; for n in $(seq 20); do echo $n >d/$n; done") == 0
     assert uncommitted(home) >= 20

@@ -20,7 +20,7 @@ def admin(*lines):
 
 def attempt(line):
     """The output, or None if the command has failed."""
-    done = subprocess.run([QUARRY, *line.split()], input="text\n", capture_output=True, text=True)
+    done = subprocess.run([QUARRY, *line.split()], input="text\n", capture_output=True, text=True, check=False)
     assert done.returncode in (0, 1), done
     return None if done.returncode else done.stdout
 
@@ -52,7 +52,7 @@ def bucket_settings(path, _):
 def mirror(path, name):
     def applies(path):
         line = f"--cluster standby/client.toml mirror run --from own/client.toml {path} /{name}"
-        done = subprocess.run([QUARRY, *line.split()], capture_output=True)
+        done = subprocess.run([QUARRY, *line.split()], capture_output=True, check=False)
         return None if b"--resync" in done.stderr else done.returncode == 0
 
     assert applies(path)
@@ -82,7 +82,7 @@ def cursor(path, name):
 def mount(path, name):
     def applies(path):
         file = f"file-{next(numbers)}"
-        if subprocess.run(["dd", f"of={place}/{file}", "conv=fsync"], input=b"x", capture_output=True).returncode:
+        if subprocess.run(["dd", f"of={place}/{file}", "conv=fsync"], input=b"x", capture_output=True, check=False).returncode:
             return None
         return attempt(f"cat {path}/{file}") == "x"
 

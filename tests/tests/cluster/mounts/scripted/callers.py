@@ -45,7 +45,7 @@ def admin(*lines):
 
 def execute(uid, *words, **more):
     ids = {"user": uid, "group": uid, "extra_groups": list(GROUPS[uid])}
-    return subprocess.run(words, capture_output=True, text=True, **ids, **more)
+    return subprocess.run(words, capture_output=True, text=True, check=False, **ids, **more)
 
 
 def through_command(key):

@@ -86,7 +86,7 @@ def every_kind_of_io_sees_the_others():
     calls = [File.store, File.write] * 3 + [File.load, File.read, File.truncate, File.sync]
     for option in ("defaults", "writeback", "strict"):
         place = mount(option, option)
-        for seed in range(int(os.environ.get("QUARRY_SEEDS", 8))):
+        for seed in range(int(os.environ.get("QUARRY_SEEDS", "8"))):
             draw, name = random.Random(f"{option} {seed}"), f"{option}-{seed}"
             history = []
             try:

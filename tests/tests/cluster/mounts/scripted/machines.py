@@ -19,7 +19,7 @@ def enrol(name, rights):
 
 
 def succeeds(name, line):
-    done = subprocess.run([QUARRY, "--cluster", f"{name}.toml", *line.split()], input=b"x", capture_output=True)
+    done = subprocess.run([QUARRY, "--cluster", f"{name}.toml", *line.split()], input=b"x", capture_output=True, check=False)
     assert done.returncode in (0, 1), done
     return done.returncode == 0
 
@@ -82,7 +82,7 @@ def a_machines_token_and_key_can_end():
 
 def shell(uid, script, place):
     # The scratch directory is closed to other users.
-    done = subprocess.run(["sh", "-ec", script], cwd=place, user=uid, group=uid, extra_groups=[], capture_output=True)
+    done = subprocess.run(["sh", "-ec", script], cwd=place, user=uid, group=uid, extra_groups=[], capture_output=True, check=False)
     return done.stdout.decode() if done.returncode == 0 else done.stderr.decode()
 
 

@@ -117,7 +117,7 @@ def a_loss_stops_its_user_until_it_is_acknowledged():
     quarry("mount", "--source", f"{Path('lab.toml').absolute()}:/home", "-o", f"allow_other,log={log},{SLOW}", home)
 
     def fails(uid, script):
-        return subprocess.run(["sh", "-ec", script], cwd=home, user=uid, group=uid, extra_groups=[]).returncode != 0
+        return subprocess.run(["sh", "-ec", script], cwd=home, user=uid, group=uid, extra_groups=[], check=False).returncode != 0
 
     def acknowledge(uid):
         assert not fails(uid, "/usr/bin/python3 -c 'import os; os.removexattr(\".\", \"system.quarry.mount.losses\")'")

@@ -390,7 +390,7 @@ def a_failed_takeover_changes_nothing():
     assert "'strict' or 'ttl' cannot change" in refused("mount", "--takeover", "-o", "strict", here)
     assert "no client file" in refused("mount", "--takeover", "--cluster", "missing", here)
     confined = ["setpriv", "--bounding-set=-all", "--inh-caps=-all", QUARRY, "mount", "--takeover", here]
-    assert b"in the same container" in subprocess.run(confined, capture_output=True).stderr
+    assert b"in the same container" in subprocess.run(confined, capture_output=True, check=False).stderr
     held = Path("mount-restored.held")
     for flags in ([], ["--foreground"]):
         Path("mount-restored").touch()

@@ -7,7 +7,18 @@ import signal
 import subprocess
 from pathlib import Path
 
-from rig import cleanup, gets_eio, is_locked, kill, mount, opened, quarry, run, until, worker
+from rig import (
+    cleanup,
+    gets_eio,
+    is_locked,
+    kill,
+    mount,
+    opened,
+    quarry,
+    run,
+    until,
+    worker,
+)
 
 
 def a_restore_fails_all_that_was_open():

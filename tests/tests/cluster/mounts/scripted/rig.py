@@ -21,7 +21,7 @@ def quarry(*words, **more):
 
 
 def refused(*words):
-    done = subprocess.run([QUARRY, *words], capture_output=True, text=True)
+    done = subprocess.run([QUARRY, *words], capture_output=True, text=True, check=False)
     assert done.returncode == 1, done
     return done.stderr
 

@@ -12,7 +12,19 @@ import threading
 import time
 from pathlib import Path
 
-from rig import background, cleanup, gets_eio, is_locked, kill, mount, opened, quarry, run, until, worker
+from rig import (
+    background,
+    cleanup,
+    gets_eio,
+    is_locked,
+    kill,
+    mount,
+    opened,
+    quarry,
+    run,
+    until,
+    worker,
+)
 
 
 def is_missing(call, *arguments):
@@ -175,7 +187,8 @@ def an_outage_keeps_no_killed_writer_and_no_old_page():
     script = 'exec 3>"$0"; while :; do echo line; read -t 0.1; done >&3'
     writer = subprocess.Popen(["bash", "-c", script, here / "log"], stdin=subprocess.PIPE)
     until(lambda: (here / "log").exists() and (here / "log").stat().st_size)
-    assert os.pread(reader := os.open(here / "read", os.O_RDONLY), 4, 0) == b"cach"
+    reader = os.open(here / "read", os.O_RDONLY)
+    assert os.pread(reader, 4, 0) == b"cach"
     quarry("dev", "kill", "meta-1", "--dir", "own")
     time.sleep(0.3)
     writer.terminate()

@@ -16,7 +16,7 @@ use quarry_metaserver::state::records::{
 use quarry_metaserver::state::txn::load;
 use quarry_tests::processes::Processes;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

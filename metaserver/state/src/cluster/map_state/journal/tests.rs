@@ -18,7 +18,7 @@ use quarry_common::wire::meta::Complete;
 use quarry_common::wire::meta::recovery::Incarnation;
 use quarry_metaserver_store::Memory;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeSet;
 
 const ERASURE: PoolId = PoolId(2);

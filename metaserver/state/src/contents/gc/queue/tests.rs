@@ -8,7 +8,7 @@ use crate::testing::data::POOL;
 use bytes::Bytes;
 use quarry_metaserver_store::Visit;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 const DISKS: [DiskId; 4] = [DiskId(1), DiskId(2), DiskId(3), DiskId(4)];

@@ -12,7 +12,7 @@ use crate::testing::root;
 use quarry_common::Code;
 use quarry_common::ids::{ChunkId, FileOffset, InodeId, PgId, PoolId, SessionId, Version};
 use quarry_common::wire::meta::{CloneRange, ExtentSource, Op, OpReply, SnapshotChange, View};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 use std::collections::BTreeMap;
 

@@ -14,7 +14,7 @@ use quarry_common::ids::{InodeId, PgId, SessionId};
 use quarry_common::token::Receipt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A client's session, and the remainder of its id range.
