@@ -84,7 +84,7 @@ impl Authority {
         now: SystemTime,
         replaced_at: Option<Nanos>,
     ) -> Result<Authority> {
-        let key = KeyPair::generate().map_err(cannot_create)?;
+        let key = generate_key()?;
         let mut params = authority_params(cluster)?;
         if let Some(Nanos(at)) = replaced_at {
             let name = format!("{at}{REPLACED}")
@@ -233,7 +233,7 @@ impl Authority {
     /// # Errors
     /// `Configuration`: `host` is not ASCII, or the validity is beyond the calendar.
     pub fn issue_for_web(&self, host: &str, valid: Duration, now: SystemTime) -> Result<String> {
-        let key = KeyPair::generate().map_err(cannot_create)?;
+        let key = generate_key()?;
         let mut params = CertificateParams::new(vec![host.to_owned()]).map_err(|_| {
             let text = format!("invalid host '{}' for a certificate", host.escape_debug());
             Error::new(Code::Configuration, text)
@@ -258,7 +258,7 @@ impl Authority {
         valid: Duration,
         now: SystemTime,
     ) -> Result<Identity> {
-        let key = KeyPair::generate().map_err(cannot_create)?;
+        let key = generate_key()?;
         let mut params = peer_params(name, vec![issued_name])?;
         set_validity(&mut params, backdated(now), now, valid)?;
         Identity::from_pem(&format!(
@@ -418,6 +418,11 @@ fn set_validity(
     params.not_before = epoch + Duration::from_secs(from.as_secs());
     params.not_after = epoch + Duration::from_secs(until.as_secs());
     Ok(())
+}
+
+/// Generates a P-256 key. Peers accept no other kind, whatever the default of rcgen is.
+fn generate_key() -> Result<KeyPair> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(cannot_create)
 }
 
 fn cannot_create(error: rcgen::Error) -> Error {
