@@ -1,5 +1,6 @@
 """Access keys, signatures, presigned URLs, permissions, TLS and addressing."""
 
+import hashlib
 import json
 import socket
 from collections.abc import Callable
@@ -7,8 +8,26 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from botocore.auth import S3SigV4QueryAuth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import Credentials
 from botocore.exceptions import SSLError
-from harness import MIB, Bucket, Client, Gateway, Key, contents, etag, quarry, refused, run, send, sign, wait_until
+from harness import (
+    MIB,
+    REGION,
+    Bucket,
+    Client,
+    Gateway,
+    Key,
+    contents,
+    etag,
+    quarry,
+    refused,
+    run,
+    send,
+    sign,
+    wait_until,
+)
 
 
 def presign(client: Client, operation: str, bucket: Bucket, name: str, seconds: int = 3600) -> str:
@@ -39,6 +58,48 @@ def test_a_presigned_url_permits_one_request(bucket: Bucket, s3: Client) -> None
     # If this header counted, the upload would become a copy of another object.
     assert send("PUT", upload, {"x-amz-copy-source": f"{bucket.name}/secret"})[0] == 403
     assert send("GET", download) == (200, b"uploaded")
+
+
+@pytest.mark.gate
+def test_a_presigned_url_can_carry_headers_as_parameters(bucket: Bucket, gateway: Gateway, key: Key) -> None:
+    bucket.put("source")
+    request = AWSRequest("PUT", f"{gateway.url}/{bucket.name}/copy?x-amz-copy-source={bucket.name}%2Fsource")
+    S3SigV4QueryAuth(Credentials(key.access_key, key.secret_key), "s3", REGION).add_auth(request)
+    assert send("PUT", request.url)[0] == 200
+    assert bucket.get("copy") == b"data"
+    status, body = send("PUT", request.url[:-1])
+    assert (status, b"<Code>InvalidRequest<" in body) == (400, True), body
+
+
+@pytest.mark.gate
+def test_a_presigned_url_can_outlive_a_week(bucket: Bucket, key: Key, start_gateway: Callable[..., Gateway]) -> None:
+    bucket.put("object")
+    client = start_gateway("--max-presigned-life", "30d").client(key)
+    assert send("GET", presign(client, "get_object", bucket, "object", 30 * 86_400)) == (200, b"data")
+
+
+@pytest.mark.gate
+def test_signed_headers_can_be_listed_in_any_order(bucket: Bucket, gateway: Gateway, key: Key) -> None:
+    url = f"{gateway.url}/{bucket.name}/object"
+    headers = sign(key, "PUT", url)
+    headers["Authorization"] = headers["Authorization"].replace("=host;", "=").replace("-date,", "-date;host,")
+    assert ";host," in headers["Authorization"]
+    assert send("PUT", url, headers, b"data")[0] == 200
+
+
+@pytest.mark.gate
+def test_a_signed_body_needs_a_length(bucket: Bucket, gateway: Gateway, key: Key) -> None:
+    url = f"{gateway.url}/{bucket.name}/object"
+    headers = sign(key, "PUT", url, {"X-Amz-Content-SHA256": hashlib.sha256().hexdigest()})
+    assert send("PUT", url, {**headers, "Transfer-Encoding": "chunked"}, b"0\r\n\r\n")[0] == 411
+
+
+@pytest.mark.gate
+def test_unknown_parameters_do_not_select_the_operation(bucket: Bucket, gateway: Gateway, key: Key) -> None:
+    bucket.put("object")
+    for query in ("x-id=GetObjectAcl", "x-id=Unknown", "annotation="):
+        url = f"{gateway.url}/{bucket.name}/object?{query}"
+        assert send("GET", url, sign(key, "GET", url)) == (200, b"data"), query
 
 
 def test_an_unsigned_header_is_refused(bucket: Bucket, gateway: Gateway, key: Key) -> None:

@@ -1,9 +1,10 @@
 """XML bodies are honoured in full, or refused."""
 
 import hashlib
+import re
 
 import pytest
-from harness import Bucket, Gateway, Key, refused, send, sign
+from harness import Bucket, Gateway, Key, etag, refused, send, sign
 
 pytestmark = pytest.mark.gate
 
@@ -49,3 +50,33 @@ def test_a_new_bucket_keeps_its_tags(bucket: Bucket) -> None:
     tagged, tags = Bucket(bucket.client, f"{bucket.name}-tagged"), [{"Key": "team", "Value": "R&D"}]
     tagged.create_bucket(CreateBucketConfiguration={"Tags": tags})
     assert tagged.get_bucket_tagging()["TagSet"] == tags
+
+
+def test_a_response_can_name_a_key_with_a_control_character(bucket: Bucket, gateway: Gateway, key: Key) -> None:
+    def call(method: str, target: str, body: str = "") -> tuple[int, str]:
+        url = f"{gateway.url}/{bucket.name}{target}"
+        status, answer = send(method, url, sign(key, method, url), body.encode())
+        return status, answer.decode()
+
+    def names_the_key(method: str, target: str, body: str = "") -> str:
+        status, answer = call(method, target, body)
+        assert status == 200 and "<Key>d/a\x01</Key>" in answer, (target, answer)
+        return answer
+
+    upload = re.findall("<UploadId>(.*)</UploadId>", names_the_key("POST", "/d/a%01?uploads"))[0]
+    part = bucket.upload_part(Key="d/a\x01", UploadId=upload, PartNumber=1, Body=b"data")["ETag"]
+    names_the_key("GET", "?uploads")
+    names_the_key("GET", f"/d/a%01?uploadId={upload}")
+    parts = f"<Part><PartNumber>1</PartNumber><ETag>{part}</ETag></Part>"
+    names_the_key("POST", f"/d/a%01?uploadId={upload}", f"<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>")
+    for query in ("", "?list-type=2", "?versions"):
+        names_the_key("GET", query)
+    assert call("PUT", "/d/a%01/below")[0] == 409
+    assert call("GET", "?max-keys=%01")[0] == 400
+    names_the_key("POST", "?delete", "<Delete><Object><Key>d/a\x01</Key></Object></Delete>")
+    assert bucket.keys() == []
+
+
+def test_the_etag_among_the_attributes_has_quotes(bucket: Bucket) -> None:
+    bucket.put("object")
+    assert bucket.get_object_attributes(Key="object", ObjectAttributes=["ETag"])["ETag"] == etag(b"data")

@@ -4,7 +4,7 @@ use crate::access::{Action, CannedAcl};
 use crate::context::Context;
 use crate::listing::owner;
 use crate::request::Document;
-use crate::{error, key, multipart, settings};
+use crate::{error, key, multipart, settings, xml};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::account::Switch;
 use quarry_common::wire::meta::key_listing::{KeyEntry, KeyPage, KeyQuery, LISTED_KEYS_MAX};
@@ -87,7 +87,7 @@ pub(crate) async fn list_buckets(
     let is_truncated = buckets.len() > limit;
     buckets.truncate(limit);
     let last = buckets.last().filter(|_| is_truncated);
-    Ok(S3Response::new(ListBucketsOutput {
+    Ok(xml::reply(&ListBucketsOutput {
         continuation_token: last.and_then(|bucket| bucket.name.clone()),
         buckets: Some(buckets),
         owner: Some(owner(context, context.user.uid)),
@@ -134,6 +134,7 @@ async fn scan(
                 && is_allowed()
             {
                 buckets.push(Bucket {
+                    bucket_arn: None,
                     name: Some(name),
                     creation_date: Some(SystemTime::from(attr.btime).into()),
                     bucket_region: Some(context.region().to_owned()),
@@ -196,6 +197,7 @@ pub(crate) async fn create_bucket(
         Err(error) => return Err(error::in_bucket(error, &input.bucket)),
     }
     Ok(S3Response::new(CreateBucketOutput {
+        bucket_arn: None,
         location: Some(format!("/{}", input.bucket)),
     }))
 }

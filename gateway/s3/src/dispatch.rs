@@ -2,6 +2,7 @@
 
 use crate::access::Action;
 use crate::context::Context;
+use crate::error::printable;
 use s3s::{S3, S3Error, S3ErrorCode, S3Request, S3Response, S3Result, dto, s3_error};
 
 /// Passes each operation to its module, with the [`Context`] that the access check has left in the request.
@@ -31,7 +32,7 @@ macro_rules! operations {
                 let (context, request) = split_context(request)?;
                 let uri = request.uri.clone();
                 let result = Box::pin(call!($module::$method(&context, request) $(= $shared $arguments)?)).await;
-                result.inspect_err(|error| log_failure(stringify!($name), uri.path(), &context, error))
+                result.map_err(printable).inspect_err(|error| log_failure(stringify!($name), uri.path(), &context, error))
             })*
         }
     };

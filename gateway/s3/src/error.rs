@@ -76,6 +76,23 @@ pub(crate) fn not_implemented(what: &str) -> S3Error {
     s3_error!(NotImplemented, "{what} is not supported by this gateway")
 }
 
+/// Escapes the control characters in an error's message, which can quote a key. s3s would send a 500 instead.
+pub(crate) fn printable(mut error: S3Error) -> S3Error {
+    let is_refused = |letter: char| letter < ' ' && !matches!(letter, '\t' | '\n' | '\r');
+    if let Some(message) = error.message().filter(|text| text.contains(is_refused)) {
+        let mut escaped = String::new();
+        for letter in message.chars() {
+            if is_refused(letter) {
+                escaped.extend(letter.escape_unicode());
+            } else {
+                escaped.push(letter);
+            }
+        }
+        error.set_message(escaped);
+    }
+    error
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -92,6 +109,13 @@ mod tests {
             let is_missing = matches!(code, Code::NotFound | Code::Stale);
             assert_eq!(status(*code) == 404, is_missing, "{code:?}");
         }
+    }
+
+    #[test]
+    fn an_error_that_quotes_a_control_character_keeps_its_status() {
+        let error = from_cluster(Error::new(Code::IsDirectory, "/b/a\u{1}"));
+        let response = printable(error).to_http_response().unwrap();
+        assert_eq!(response.status(), StatusCode::CONFLICT);
     }
 
     #[test]

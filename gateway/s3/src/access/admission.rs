@@ -4,7 +4,7 @@ use super::{Action, Guest, Scope, not_public};
 use crate::auth::Signer;
 use crate::context::Context;
 use crate::dispatch::OPERATIONS;
-use crate::error::not_implemented;
+use crate::error::{not_implemented, printable};
 use crate::exchange::Exchange;
 use crate::gateway::Gateway;
 use crate::key;
@@ -58,6 +58,67 @@ struct Asked<'a> {
 }
 
 impl Admission {
+    async fn admit(&self, request: &mut S3AccessContext<'_>) -> S3Result<()> {
+        let extensions = request.extensions_mut();
+        let exchange = extensions
+            .get::<Arc<Exchange>>()
+            .cloned()
+            .ok_or_else(not_public)?;
+        let signer = extensions.remove::<Signer>();
+        let is_guest = extensions.remove::<AsGuest>().is_some();
+        let pass = extensions.remove::<Pass>();
+        if signer.is_some() {
+            exchange.peer.slot.establish();
+        }
+        let query = Query::of(request.uri());
+        let (operation, action) = implemented(request.s3_op().name(), &query)?;
+        if !UPLOADS.contains(&operation) {
+            check_body_len(request.headers(), self.0.config.limits.xml_len)?;
+        }
+        let bucket = request
+            .s3_path()
+            .get_bucket_name()
+            .unwrap_or_default()
+            .to_owned();
+        // s3s refuses a parameter that occurs twice, so this is the prefix that will be listed.
+        let key = if action.is_on_object() {
+            request.s3_path().get_object_key()
+        } else {
+            Some(key::canonical(query.get("prefix").unwrap_or_default()))
+        };
+        if pass != Some(Pass::Admitted) {
+            if let Some(Signer(access_key)) = &signer {
+                let uid = self.0.keys.find(access_key).await?.user.uid;
+                exchange.signer.get_or_init(|| uid);
+            }
+            exchange.take_turn(&self.0).await?;
+        }
+        let mut context = self
+            .context(
+                signer,
+                is_guest,
+                Asked {
+                    action,
+                    bucket: &bucket,
+                    key,
+                },
+            )
+            .await?;
+        if let (Action::Put, Some(key), Some(_)) = (action, key, &context.scope.guest) {
+            let path = key::path(context.root(), &bucket, key)?;
+            Box::pin(super::movers::check_change(&context, &path)).await?;
+        }
+        exchange.operation.set(operation).ok();
+        if pass == Some(Pass::AdmitOnly) {
+            // Only an error stops s3s. The client never sees it.
+            return Err(s3_error!(InternalError));
+        }
+        context.exchange = Some(exchange);
+        request.extensions_mut().insert(context);
+        request.extensions_mut().insert(BucketName(bucket));
+        Ok(())
+    }
+
     async fn context(
         &self,
         signer: Option<Signer>,
@@ -142,75 +203,22 @@ async fn may_write(context: &Context, asked: Asked<'_>) -> bool {
 #[async_trait::async_trait]
 impl S3Access for Admission {
     async fn check(&self, request: &mut S3AccessContext<'_>) -> S3Result<()> {
-        let extensions = request.extensions_mut();
-        let exchange = extensions
-            .get::<Arc<Exchange>>()
-            .cloned()
-            .ok_or_else(not_public)?;
-        let signer = extensions.remove::<Signer>();
-        let is_guest = extensions.remove::<AsGuest>().is_some();
-        let pass = extensions.remove::<Pass>();
-        if signer.is_some() {
-            exchange.peer.slot.establish();
-        }
-        let query = Query::of(request.uri());
-        let (operation, action) = implemented(request.s3_op().name(), &query)?;
-        if !UPLOADS.contains(&operation) {
-            check_body_len(request.headers(), self.0.config.limits.xml_len)?;
-        }
-        let bucket = request
-            .s3_path()
-            .get_bucket_name()
-            .unwrap_or_default()
-            .to_owned();
-        // s3s refuses a parameter that occurs twice, so this is the prefix that will be listed.
-        let key = if action.is_on_object() {
-            request.s3_path().get_object_key()
-        } else {
-            Some(key::canonical(query.get("prefix").unwrap_or_default()))
-        };
-        if pass != Some(Pass::Admitted) {
-            if let Some(Signer(access_key)) = &signer {
-                let uid = self.0.keys.find(access_key).await?.user.uid;
-                exchange.signer.get_or_init(|| uid);
-            }
-            exchange.take_turn(&self.0).await?;
-        }
-        let mut context = self
-            .context(
-                signer,
-                is_guest,
-                Asked {
-                    action,
-                    bucket: &bucket,
-                    key,
-                },
-            )
-            .await?;
-        if let (Action::Put, Some(key), Some(_)) = (action, key, &context.scope.guest) {
-            let path = key::path(context.root(), &bucket, key)?;
-            Box::pin(super::movers::check_change(&context, &path)).await?;
-        }
-        exchange.operation.set(operation).ok();
-        if pass == Some(Pass::AdmitOnly) {
-            // Only an error stops s3s. The client never sees it.
-            return Err(s3_error!(InternalError));
-        }
-        context.exchange = Some(exchange);
-        request.extensions_mut().insert(context);
-        request.extensions_mut().insert(BucketName(bucket));
-        Ok(())
+        self.admit(request).await.map_err(printable)
     }
 }
 
 /// Returns the name and the action of an operation that the gateway implements.
 ///
-/// A subresource that s3s does not know must not be ignored: `PUT /b/k?encryption` would overwrite the object.
+/// A subresource that s3s does not know must not be ignored: `PUT /b/k?unknown` would overwrite the object.
 fn implemented(name: &str, query: &Query) -> S3Result<(&'static str, Action)> {
     let Some((operation, action)) = OPERATIONS.iter().copied().find(|(known, _)| *known == name)
     else {
         return Err(not_implemented(name));
     };
+    // MinIO's clients would take a listing for a stream of notifications.
+    if operation == "ListObjects" && query.get("events").is_some() {
+        return Err(not_implemented("ListenBucketNotification"));
+    }
     if FALLBACK_CHANGES.contains(&operation) {
         for (name, value) in &query.0 {
             if name == "uploadId" || name == "partNumber" {
@@ -257,6 +265,7 @@ mod tests {
         assert_eq!(refusal("PutObject", "encryption"), not_implemented);
         assert_eq!(refusal("DeleteBucket", "abac="), not_implemented);
         assert_eq!(refusal("PutBucketWebsite", "website"), not_implemented);
+        assert_eq!(refusal("ListObjects", "events=s3:*"), not_implemented);
         let invalid = Some(S3ErrorCode::InvalidArgument);
         assert_eq!(refusal("PutObject", "partNumber=1"), invalid);
         assert_eq!(refusal("PutObject", "x-id=PutObject&x-amz-meta-a="), None);

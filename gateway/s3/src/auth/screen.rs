@@ -1,8 +1,8 @@
 //! Checks the head of a request before its signature is verified.
 //!
-//! s3s 0.14.1 accepts presigned URLs of any life, and `x-amz-*` headers that the signature does not cover. With the
-//! latter, the holder of a presigned upload URL could add `x-amz-copy-source` and so read other objects. It also panics
-//! on some malformed dates and metadata.
+//! The signature must cover the host and the `x-amz-*` headers, or the holder of a presigned upload URL could choose
+//! another bucket, or add `x-amz-copy-source` and so read other objects. s3s does not require the host, and has
+//! other error codes for malformed dates and credentials.
 
 use crate::request::Query;
 use http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
@@ -190,7 +190,7 @@ impl Signature<'_> {
             if name != "host" && !name.starts_with("x-amz-") {
                 continue;
             }
-            // s3s leaves a header out of the signature if its value is not UTF-8.
+            // s3s would report this as a wrong signature.
             if str::from_utf8(value.as_bytes()).is_err() {
                 return Err(s3_error!(InvalidArgument, "the header {name} is not UTF-8"));
             }
@@ -235,7 +235,31 @@ fn restore_headers(query: &Query, prefixes: &[&str], headers: &mut HeaderMap) ->
     Ok(())
 }
 
-/// s3s takes `=?=` for both the start and the end of an encoded word (RFC 2047), and panics.
+/// Removes the headers that [`screen`] has restored and that the signature covers only as parameters. s3s would refuse
+/// them as unsigned.
+pub(super) fn take_restored(headers: &mut HeaderMap, query: &Query) -> HeaderMap {
+    let mut restored = HeaderMap::new();
+    let (Some(_), Some(listed)) = (
+        query.get("X-Amz-Signature"),
+        query.get("X-Amz-SignedHeaders"),
+    ) else {
+        return restored;
+    };
+    for (name, _) in &query.0 {
+        if let Ok(header) = HeaderName::from_bytes(name.as_bytes())
+            && HOISTED
+                .iter()
+                .any(|prefix| header.as_str().starts_with(prefix))
+            && !listed.split(';').any(|signed| header == signed)
+            && let Some(value) = headers.remove(&header)
+        {
+            restored.insert(header, value);
+        }
+    }
+    restored
+}
+
+/// Refuses the malformed encoded word `=?=` (RFC 2047). s3s does so only in a value that starts and ends like one.
 pub(crate) fn check_metadata(headers: &HeaderMap) -> S3Result<()> {
     for (name, value) in headers {
         if !name.as_str().starts_with("x-amz-meta-") {
@@ -363,7 +387,19 @@ mod tests {
     }
 
     #[test]
-    fn values_on_which_s3s_panics_do_not_reach_it() {
+    fn a_restored_header_is_verified_only_if_it_is_listed() {
+        let query = presigned("60").replace("=host", "=host;x-amz-acl")
+            + "&x-amz-acl=private&X-Amz-Meta-A=b";
+        let mut request = request(&query, &[]);
+        screen(&mut request, HOUR).unwrap();
+        let query = Query::of(request.uri());
+        let restored = take_restored(request.headers_mut(), &query);
+        assert_eq!(Vec::from_iter(restored.keys()), ["x-amz-meta-a"]);
+        assert_eq!(request.headers()["x-amz-acl"], "private");
+    }
+
+    #[test]
+    fn malformed_dates_and_encoded_words_are_refused() {
         let dashes = signed(
             "KEY/2026-1-2/us-east-1/s3/aws4_request",
             "host;x-amz-date",

@@ -1,4 +1,4 @@
-//! Verifies Signature V2. The code in s3s checks no date and leaves some subresources out of the signature.
+//! Verifies Signature V2. The code in s3s leaves some subresources out of the signature.
 
 use super::{SKEW_MAX, Signer, check_expiry, check_signature};
 use crate::gateway::Gateway;

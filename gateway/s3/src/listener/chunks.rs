@@ -1,7 +1,8 @@
-//! Bounds the chunks of a body in the `aws-chunked` encoding, each of which s3s holds in memory.
+//! Bounds the chunks of a body in the `aws-chunked` encoding.
 //!
-//! Some SDKs send a whole object as one unsigned chunk, so those are split. A signed chunk cannot be, and is refused if
-//! it is too long. s3s checks everything else about the encoding.
+//! s3s holds a signed chunk in memory, so one that is too long is refused. It streams an unsigned chunk, but misreads a
+//! length of 4 GiB or more. Some SDKs send a whole object as one such chunk, so those are split. s3s checks everything
+//! else about the encoding.
 
 use bytes::Bytes;
 use http::HeaderMap;

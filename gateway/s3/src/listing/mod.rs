@@ -9,6 +9,7 @@ pub(crate) use fields::{Encoding, owner, page_size, url_encode};
 
 use crate::context::Context;
 use crate::object::{self, Digest};
+use crate::xml;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use collector::Page;
@@ -37,7 +38,7 @@ pub(crate) async fn list_objects(
         limit: page_size("max-keys", input.max_keys)?,
     };
     let page = scan::list(context, &input.bucket, selection).await?;
-    Ok(S3Response::new(ListObjectsOutput {
+    Ok(xml::reply(&ListObjectsOutput {
         name: Some(input.bucket),
         prefix: Some(encoding.encode(selection.prefix)),
         delimiter: encoding.optional(selection.delimiter),
@@ -71,7 +72,7 @@ pub(crate) async fn list_objects_v2(
     };
     let page = scan::list(context, &input.bucket, selection).await?;
     let with_owner = input.fetch_owner == Some(true);
-    Ok(S3Response::new(ListObjectsV2Output {
+    Ok(xml::reply(&ListObjectsV2Output {
         name: Some(input.bucket),
         prefix: Some(encoding.encode(selection.prefix)),
         delimiter: encoding.optional(selection.delimiter),
@@ -118,7 +119,7 @@ pub(crate) async fn list_object_versions(
         )),
         restore_status: None,
     });
-    Ok(S3Response::new(ListObjectVersionsOutput {
+    Ok(xml::reply(&ListObjectVersionsOutput {
         name: Some(input.bucket),
         prefix: Some(encoding.encode(selection.prefix)),
         delimiter: encoding.optional(selection.delimiter),

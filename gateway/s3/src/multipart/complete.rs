@@ -7,7 +7,7 @@ use super::upload::{self, Part, Upload};
 use super::upload_dir;
 use crate::context::Context;
 use crate::object::{self, Checksum, Digest, set_checksum, take_checksum};
-use crate::{error, host, key};
+use crate::{error, host, key, xml};
 use quarry_client::Client;
 use quarry_common::Code;
 use quarry_common::ids::{FileOffset, InodeId};
@@ -61,7 +61,7 @@ pub(crate) async fn complete_multipart_upload(
         ..CompleteMultipartUploadOutput::default()
     };
     set_checksum!(output, digest.checksum.as_ref());
-    Ok(S3Response::new(output))
+    Ok(xml::reply(&output))
 }
 
 async fn complete(

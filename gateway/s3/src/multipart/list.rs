@@ -6,7 +6,7 @@ use super::upload::{Record, UPLOAD_XATTR};
 use super::{sharing, upload_dir};
 use crate::context::Context;
 use crate::listing::{Encoding, Selection, owner, page_size};
-use crate::{buckets, error};
+use crate::{buckets, error, xml};
 use quarry_common::Code;
 use quarry_common::ids::Uid;
 use quarry_common::time::Nanos;
@@ -206,7 +206,7 @@ pub(crate) async fn list_multipart_uploads(
             checksum_type: scheme.map(Scheme::kind),
         });
     }
-    Ok(S3Response::new(ListMultipartUploadsOutput {
+    Ok(xml::reply(&ListMultipartUploadsOutput {
         bucket: Some(input.bucket),
         prefix: Some(encoding.encode(selection.prefix)),
         delimiter: encoding.optional(selection.delimiter),

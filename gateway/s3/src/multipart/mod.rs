@@ -20,7 +20,7 @@ pub(crate) use parts::{list_parts, upload_part, upload_part_copy};
 use crate::context::Context;
 use crate::listing::owner;
 use crate::object::{self, Algorithm, take_metadata};
-use crate::{error, key};
+use crate::{error, key, xml};
 use checksums::Scheme;
 use quarry_common::ids::Uid;
 use s3s::dto::{
@@ -61,14 +61,15 @@ pub(crate) async fn create_multipart_upload(
         metadata,
     };
     let id = Box::pin(Upload::create(context, &input.bucket, &record)).await?;
-    Ok(S3Response::new(CreateMultipartUploadOutput {
+    let mut response = xml::reply(&CreateMultipartUploadOutput {
         bucket: Some(input.bucket),
         key: Some(record.key),
         upload_id: Some(id.to_string()),
-        checksum_algorithm: checksum.map(Scheme::name),
-        checksum_type: checksum.map(Scheme::kind),
         ..CreateMultipartUploadOutput::default()
-    }))
+    });
+    response.output.checksum_algorithm = checksum.map(Scheme::name);
+    response.output.checksum_type = checksum.map(Scheme::kind);
+    Ok(response)
 }
 
 pub(crate) async fn abort_multipart_upload(

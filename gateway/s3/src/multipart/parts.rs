@@ -7,6 +7,7 @@ use super::upload_dir;
 use crate::context::Context;
 use crate::listing::{owner, page_size};
 use crate::object::{self, Conditions, Digest, Metadata, Target, set_checksum, take_upload};
+use crate::xml;
 use quarry_client::StagedObject;
 use quarry_common::Code;
 use quarry_common::wire::meta::{Attr, Contents};
@@ -176,7 +177,7 @@ pub(crate) async fn list_parts(
     let is_truncated = limit > 0 && found.len() > limit;
     found.truncate(limit);
     let scheme = upload.record.checksum;
-    Ok(S3Response::new(ListPartsOutput {
+    Ok(xml::reply(&ListPartsOutput {
         bucket: Some(input.bucket),
         key: Some(input.key),
         upload_id: Some(input.upload_id),

@@ -11,7 +11,9 @@ use futures::StreamExt;
 use http::{HeaderMap, StatusCode};
 use s3s::dto::StreamingBlob;
 use s3s::stream::ByteStream;
-use s3s::{S3Error, S3Result, StdError, TrailingHeaders, s3_error};
+use s3s::stream::aws_chunked_stream::AwsChunkedStreamError;
+use s3s::stream::upload_stream::UploadStreamError;
+use s3s::{S3Error, S3ErrorCode, S3Result, StdError, TrailingHeaders, s3_error};
 
 /// The largest body, as in S3.
 const LEN_MAX: u64 = 5 << 30;
@@ -112,18 +114,27 @@ fn declared_checksums(headers: &HeaderMap) -> S3Result<Vec<Checksum>> {
 pub(crate) fn body_error(error: StdError) -> S3Error {
     let error = match error.downcast::<S3Error>() {
         Ok(error) => return *error,
-        Err(error) => error.to_string(),
+        Err(error) => error,
     };
-    // The error types of s3s's body streams are private, so only their text tells them apart.
-    if error.contains("Sha256Mismatch") {
+    // The streams of s3s wrap the errors of the connection.
+    let cause = error
+        .source()
+        .and_then(|cause| cause.downcast_ref::<S3Error>());
+    if matches!(
+        error.downcast_ref(),
+        Some(UploadStreamError::Sha256Mismatch)
+    ) {
         let text = "the body does not match x-amz-content-sha256: nothing was stored";
         custom("XAmzContentSHA256Mismatch", StatusCode::BAD_REQUEST, text)
-    } else if error.contains("SignatureMismatch") {
+    } else if matches!(
+        error.downcast_ref(),
+        Some(AwsChunkedStreamError::SignatureMismatch)
+    ) {
         s3_error!(
             SignatureDoesNotMatch,
             "a chunk of the body has a wrong signature: nothing was stored"
         )
-    } else if error.contains("RequestTimeout") {
+    } else if cause.is_some_and(|cause| *cause.code() == S3ErrorCode::RequestTimeout) {
         s3_error!(RequestTimeout, "the body stalled: nothing was stored")
     } else {
         s3_error!(
@@ -269,7 +280,6 @@ mod tests {
     use crate::memory::BLOCK_LEN;
     use crate::object::hashing::Hashing;
     use http::HeaderValue;
-    use s3s::S3ErrorCode;
     use std::io;
 
     const MD5: (&str, &str) = ("content-md5", "JfnnlDI7RTiF9RgfG2JNCw==");
@@ -329,6 +339,37 @@ mod tests {
         ] {
             let result = read(len, &declared, vec![piece("123456780")]).await;
             assert_eq!(result, Err(expected), "{len} {declared:?}");
+        }
+    }
+
+    #[test]
+    fn the_errors_of_signed_streams_have_their_own_codes() {
+        let stalled = || StdError::from(s3_error!(RequestTimeout));
+        let cases: [(StdError, &str); 6] = [
+            (
+                UploadStreamError::Sha256Mismatch.into(),
+                "XAmzContentSHA256Mismatch",
+            ),
+            (
+                UploadStreamError::Underlying(stalled()).into(),
+                "RequestTimeout",
+            ),
+            (UploadStreamError::Incomplete.into(), "IncompleteBody"),
+            (
+                AwsChunkedStreamError::SignatureMismatch.into(),
+                "SignatureDoesNotMatch",
+            ),
+            (
+                AwsChunkedStreamError::Underlying(stalled()).into(),
+                "RequestTimeout",
+            ),
+            (
+                AwsChunkedStreamError::LengthMismatch.into(),
+                "IncompleteBody",
+            ),
+        ];
+        for (error, code) in cases {
+            assert_eq!(body_error(error).code().as_str(), code);
         }
     }
 

@@ -115,7 +115,7 @@ fn replaces(directive: Option<&str>) -> S3Result<bool> {
     }
 }
 
-/// Parses a condition on the destination, for which s3s has no field.
+/// Parses a condition on the destination. It refuses an empty header, which s3s takes for no condition.
 fn condition(headers: &HeaderMap, name: &str) -> S3Result<Option<ETagCondition>> {
     let value = headers.get(name);
     let parsed = value.map(|value| ETagCondition::parse_http_header(value.as_bytes()));

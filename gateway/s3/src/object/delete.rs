@@ -8,6 +8,7 @@ use crate::access::{Action, movers};
 use crate::context::Context;
 use crate::error::no_such_key;
 use crate::key;
+use crate::xml;
 use futures::future::join_all;
 use quarry_client::Client;
 use quarry_common::wire::meta::Expected;
@@ -143,7 +144,7 @@ pub(crate) async fn delete_objects(
             }),
         }
     }
-    Ok(S3Response::new(DeleteObjectsOutput {
+    Ok(xml::reply(&DeleteObjectsOutput {
         deleted: Some(deleted),
         errors: Some(errors),
         ..DeleteObjectsOutput::default()

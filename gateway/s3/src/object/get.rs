@@ -229,7 +229,8 @@ pub(crate) async fn get_object_attributes(
     });
     Ok(S3Response::new(GetObjectAttributesOutput {
         checksum: checksum.filter(|_| wants(ObjectAttributes::CHECKSUM)),
-        e_tag: wants(ObjectAttributes::ETAG).then(|| ETag::Strong(object.etag())),
+        // s3s adds no quotes in this response.
+        e_tag: wants(ObjectAttributes::ETAG).then(|| ETag::Strong(quoted_etag(&object))),
         last_modified: Some(last_modified(&object.attr)),
         object_parts: parts.filter(|_| wants(ObjectAttributes::OBJECT_PARTS)),
         object_size: wants(ObjectAttributes::OBJECT_SIZE).then_some(object.size() as i64),

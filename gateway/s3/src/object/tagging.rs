@@ -4,6 +4,7 @@ use super::metadata::{Pairs, check_tags, encode};
 use super::source::open;
 use crate::context::Context;
 use crate::error::from_cluster;
+use crate::xml;
 use quarry_common::error::Code;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::XattrMode;
@@ -25,7 +26,7 @@ pub(crate) async fn get_object_tagging(
         key: Some(key),
         value: Some(value),
     });
-    Ok(S3Response::new(GetObjectTaggingOutput {
+    Ok(xml::reply(&GetObjectTaggingOutput {
         tag_set: tags.collect(),
         version_id: None,
     }))

@@ -31,7 +31,7 @@ const OTHER_BODIES: [&str; 6] = [
 pub(crate) struct Document(Bytes);
 
 impl Document {
-    /// The contents of the first element with this name, for those that s3s does not know.
+    /// The contents of the first element with this name, in canonical form.
     pub fn element(&self, name: &str) -> Option<String> {
         let text = String::from_utf8_lossy(&self.0);
         let (_, rest) = text.split_once(&format!("<{name}>"))?;

@@ -18,6 +18,7 @@ pub(crate) use query::Query;
 use crate::access::{Admission, AsGuest};
 use crate::auth::{self, Secrets, Signer, Signing, Verifier, version2};
 use crate::dispatch::Dispatcher;
+use crate::error::printable;
 use crate::gateway::Gateway;
 use crate::xml;
 use cors::CrossOrigin;
@@ -26,8 +27,11 @@ use http::request::Parts;
 use http::{Method, Request, StatusCode};
 use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::{S3Service, S3ServiceBuilder};
-use s3s::{Body, HttpResponse, S3Result};
+use s3s::{Body, HttpResponse, S3Result, s3_error};
 use std::sync::Arc;
+
+/// The subresources that a GET ignores like any unknown parameter, although s3s has operations for them.
+const IGNORED_SUBRESOURCES: [&str; 3] = ["abac", "annotation", "metadataConfiguration"];
 
 /// Answers the requests of all connections.
 pub(crate) struct Pipeline {
@@ -40,6 +44,11 @@ impl Pipeline {
     pub fn new(gateway: &Arc<Gateway>) -> Pipeline {
         let mut config = S3Config::default();
         config.xml_max_body_size = gateway.config.limits.xml_len;
+        // `Upload` finds the length of a body, and limits it.
+        config.put_object_max_size = None;
+        config.normalize_content_length = false;
+        // `x-id` must not select the operation: the gateway's own steps go by the subresource and the headers.
+        config.operation_id_routing = false;
         let mut builder = S3ServiceBuilder::new(Dispatcher);
         builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
         builder.set_host(gateway.domains.clone());
@@ -64,7 +73,8 @@ impl Pipeline {
             }
             _ => self.authenticate(head, body).await,
         };
-        let mut response = or_internal_error(answered.or_else(|error| error.to_http_response()));
+        let encoded = answered.or_else(|error| printable(error).to_http_response());
+        let mut response = or_internal_error(encoded);
         if is_exclusive && response.status() == StatusCode::PRECONDITION_FAILED {
             *response.body_mut() = key_exists().into_body();
         }
@@ -86,7 +96,7 @@ impl Pipeline {
                 let signer = Box::pin(version2::verify(&self.gateway, &head, &query)).await?;
                 head.extensions.insert(signer);
             }
-            Signing::Version4 => match self.verifier.verify(&mut head, body).await {
+            Signing::Version4 => match self.verifier.verify(&mut head, &query, body).await {
                 Ok(verified) => body = verified,
                 Err(refusal) => return Ok(refusal),
             },
@@ -94,7 +104,9 @@ impl Pipeline {
         }
         head.headers.remove(AUTHORIZATION);
         query::remove_parameters(&mut head.uri, |name| {
-            matches!(name, "Signature" | "X-Amz-Signature") || name.starts_with("response-")
+            matches!(name, "Signature" | "X-Amz-Signature")
+                || name.starts_with("response-")
+                || (head.method == Method::GET && IGNORED_SUBRESOURCES.contains(&name))
         });
         let overrides = headers::overrides(&head, &query)?;
         let mut response = self.execute(head, body).await?;
@@ -127,7 +139,14 @@ impl Pipeline {
     }
 
     async fn call(&self, head: Parts, body: Body) -> HttpResponse {
-        or_internal_error(Box::pin(self.operations.call(Request::from_parts(head, body))).await)
+        let called = Box::pin(self.operations.call(Request::from_parts(head, body))).await;
+        // s3s fails only if it cannot encode an error of its own, which quotes an invalid parameter.
+        let mut response = or_internal_error(called.or_else(|_| {
+            s3_error!(InvalidArgument, "a parameter contains a control character")
+                .to_http_response()
+        }));
+        xml::insert_reply(&mut response);
+        response
     }
 }
 

@@ -103,7 +103,7 @@ pub(crate) async fn get_bucket_cors(
     )
     .await?;
     let cors_rules = Some(parsed::<dto::CORSConfiguration>(&text)?.cors_rules);
-    Ok(S3Response::new(dto::GetBucketCorsOutput { cors_rules }))
+    Ok(xml::reply(&dto::GetBucketCorsOutput { cors_rules }))
 }
 
 pub(crate) async fn put_bucket_cors(
@@ -143,12 +143,12 @@ pub(crate) async fn get_bucket_lifecycle_configuration(
     )
     .await?;
     let rules = Some(parsed::<dto::BucketLifecycleConfiguration>(&text)?.rules);
-    Ok(S3Response::new(
-        dto::GetBucketLifecycleConfigurationOutput {
-            rules,
-            transition_default_minimum_object_size: Some(minimum_size(&text)),
-        },
-    ))
+    let mut response = xml::reply(&dto::GetBucketLifecycleConfigurationOutput {
+        rules,
+        transition_default_minimum_object_size: None,
+    });
+    response.output.transition_default_minimum_object_size = Some(minimum_size(&text));
+    Ok(response)
 }
 
 pub(crate) async fn put_bucket_lifecycle_configuration(
@@ -196,7 +196,7 @@ pub(crate) async fn get_bucket_tagging(
 ) -> S3Result<S3Response<dto::GetBucketTaggingOutput>> {
     let text = stored(context, &request.input.bucket, Kind::Tags, "NoSuchTagSet").await?;
     let dto::Tagging { tag_set } = parsed(&text)?;
-    Ok(S3Response::new(dto::GetBucketTaggingOutput { tag_set }))
+    Ok(xml::reply(&dto::GetBucketTaggingOutput { tag_set }))
 }
 
 pub(crate) async fn put_bucket_tagging(

@@ -5,10 +5,11 @@ mod schema;
 
 pub(crate) use canonical::canonical;
 
+use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, StatusCode};
 use s3s::xml::{Deserialize, Deserializer, Serialize, Serializer};
-use s3s::{Body, HttpResponse};
+use s3s::{Body, HttpResponse, S3Response};
 
 const XML: HeaderValue = HeaderValue::from_static("application/xml");
 
@@ -28,6 +29,31 @@ pub(crate) fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<T> {
     T::deserialize(&mut parser)
         .ok()
         .filter(|_| parser.expect_eof().is_ok())
+}
+
+/// In a response's extensions: the document that replaces its body.
+#[derive(Clone)]
+struct Reply(Bytes);
+
+/// A response whose document can contain control characters, as keys and tags can. s3s would send a 500 instead, even
+/// after a change has been applied.
+///
+/// s3s gets an empty output, in which the caller sets the fields that are headers. [`insert_reply`] supplies the body.
+pub(crate) fn reply<T: Serialize + Default>(document: &T) -> S3Response<T> {
+    let mut bytes = Vec::new();
+    let mut writer = Serializer::new(&mut bytes);
+    let written = writer.decl().and_then(|()| document.serialize(&mut writer));
+    written.expect("writing to memory cannot fail");
+    let mut response = S3Response::new(T::default());
+    response.extensions.insert(Reply(bytes.into()));
+    response
+}
+
+/// Gives a response from s3s the document of its [`reply`], if it has one.
+pub(crate) fn insert_reply(response: &mut HttpResponse) {
+    if let Some(Reply(document)) = response.extensions_mut().remove() {
+        *response.body_mut() = document.into();
+    }
 }
 
 /// A response with a document of text elements, for which s3s has no type.

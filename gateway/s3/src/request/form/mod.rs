@@ -1,4 +1,4 @@
-//! Uploads from HTML forms. Each becomes a `PutObject`, because s3s would hold the whole file in memory.
+//! Uploads from HTML forms. Each becomes a `PutObject`, because s3s would hold a file of unknown length in memory.
 
 mod parser;
 mod policy;
