@@ -9,7 +9,7 @@ import pytest
 
 pytest.register_assert_rewrite("harness")
 
-from harness import MIB, ROOT, Bucket, Client, Gateway, Key, contents, quarry  # noqa: E402
+from harness import MIB, ROOT, Bucket, Client, Gateway, Key, contents, quarry
 
 # No client may look for credentials on the network.
 os.environ["AWS_EC2_METADATA_DISABLED"] = "true"

@@ -47,7 +47,7 @@ Client = Any
 def run(*command: str | Path, stdin: bytes = b"", env: Mapping[str, str] | None = None) -> bytes:
     """Runs a command that must succeed, and returns its standard output."""
     done = subprocess.run(
-        command, input=stdin, capture_output=True, env={**os.environ, **(env or {})}, timeout=DEADLINE
+        command, input=stdin, capture_output=True, env={**os.environ, **(env or {})}, timeout=DEADLINE, check=False
     )
     assert done.returncode == 0, f"{command}: {done.stdout[-2000:]!r}\n{done.stderr.decode(errors='replace')}"
     return done.stdout
@@ -72,12 +72,12 @@ class Key:
     secret_key: str
 
     @staticmethod
-    def add(user: str, *limits: str) -> "Key":
+    def add(user: str, *limits: str) -> Key:
         added = json.loads(quarry("user", "key", "add", user, *limits, "--json"))
         return Key(added["access_key"], added["secret_key"])
 
     @staticmethod
-    def of_new_user(user: str) -> "Key":
+    def of_new_user(user: str) -> Key:
         quarry("user", "add", user)
         return Key.add(user)
 

@@ -15,7 +15,19 @@ from pathlib import Path
 
 import pytest
 from botocore.exceptions import BotoCoreError, ClientError
-from harness import MIB, Bucket, Gateway, Key, begin, contents, etag, quarry, sign, trailer_headers, wait_until
+from harness import (
+    MIB,
+    Bucket,
+    Gateway,
+    Key,
+    begin,
+    contents,
+    etag,
+    quarry,
+    sign,
+    trailer_headers,
+    wait_until,
+)
 
 
 def test_an_incomplete_body_replaces_nothing(bucket: Bucket, gateway: Gateway, key: Key) -> None:

@@ -21,7 +21,7 @@ def test_a_leading_slash_names_the_same_object(bucket: Bucket) -> None:
     upload.complete()
     assert bucket.keys() == ["d/a +%?ü", "d/copy", "d/form", "d/parts"]
     aliases = bucket.keys(Prefix="/d/", MaxKeys=1)
-    assert aliases == [f"/{name}" for name in bucket.keys()]
+    assert aliases == [f"/{name}" for name in bucket.keys()]  # noqa: SIM118
     assert {bucket.get(name) for name in aliases} == {b"data"}
     assert bucket.keys(Prefix="/") == []
     bucket.delete_objects(Delete={"Objects": [{"Key": name} for name in aliases]})

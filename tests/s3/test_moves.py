@@ -68,7 +68,7 @@ def test_a_move_publishes_only_what_its_user_can_read(shard: int, bucket: Bucket
 
 
 def doctor() -> str:
-    return subprocess.run(["quarry", "doctor"], capture_output=True, text=True).stdout
+    return subprocess.run(["quarry", "doctor"], capture_output=True, text=True, check=False).stdout
 
 
 def test_hard_links_are_protected_and_publish_nothing_otherwise(bucket: Bucket, gateway: Gateway, users) -> None:
@@ -78,7 +78,7 @@ def test_hard_links_are_protected_and_publish_nothing_otherwise(bucket: Bucket, 
     def link(mode: str) -> bool:
         bucket.put(f"to/{mode}")
         quarry("chmod", mode, file := bucket.path(f"to/{mode}"))
-        result = subprocess.run(["quarry", *users[1], "ln", file, f"{file}.link"], capture_output=True)
+        result = subprocess.run(["quarry", *users[1], "ln", file, f"{file}.link"], capture_output=True, check=False)
         assert result.returncode == 0 or b"hard links are protected" in result.stderr
         return result.returncode == 0
 

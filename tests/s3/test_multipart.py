@@ -9,7 +9,20 @@ from typing import Any
 
 import pytest
 from boto3.s3.transfer import TransferConfig
-from harness import MIB, PART, ROOT, Bucket, Gateway, Key, checksum, contents, etag, quarry, refused, wait_until
+from harness import (
+    MIB,
+    PART,
+    ROOT,
+    Bucket,
+    Gateway,
+    Key,
+    checksum,
+    contents,
+    etag,
+    quarry,
+    refused,
+    wait_until,
+)
 
 FIRST, LAST = contents(PART), contents(1000)
 
@@ -24,7 +37,7 @@ class Upload:
     parts: dict[int, dict[str, Any]] = field(default_factory=dict)
 
     @staticmethod
-    def create(bucket: Bucket, key: str = "a/object", **arguments: Any) -> "Upload":
+    def create(bucket: Bucket, key: str = "a/object", **arguments: Any) -> Upload:
         return Upload(bucket, key, bucket.create_multipart_upload(Key=key, **arguments)["UploadId"])
 
     def call(self, operation: str, **arguments: Any) -> Any:

@@ -7,7 +7,19 @@ from datetime import timedelta
 
 import pytest
 from botocore.exceptions import ClientError
-from harness import MIB, Bucket, Gateway, Key, checksum, contents, etag, refused, send, sign, trailer_headers
+from harness import (
+    MIB,
+    Bucket,
+    Gateway,
+    Key,
+    checksum,
+    contents,
+    etag,
+    refused,
+    send,
+    sign,
+    trailer_headers,
+)
 
 
 @pytest.mark.gate

@@ -172,7 +172,7 @@ def store_in_every_way(bucket: Bucket, acl: str) -> list[str]:
 
 def readable(client, bucket: Bucket) -> set[str]:
     found = set()
-    for name in bucket.keys():
+    for name in bucket.keys():  # noqa: SIM118
         try:
             assert Bucket(client, bucket.name).get(name) == b"data"
             found.add(name)
@@ -220,7 +220,7 @@ def test_only_the_owner_can_publish(bucket: Bucket, gateway: Gateway, stranger) 
         "user.s3.owner.acl",
         "public-read",
     ]
-    assert b"only the owner" in subprocess.run(command, capture_output=True).stderr
+    assert b"only the owner" in subprocess.run(command, capture_output=True, check=False).stderr
     assert readable(gateway.anonymous(), bucket) == set()
 
 
@@ -263,7 +263,7 @@ def test_a_policy_that_cannot_be_enforced_is_refused(bucket: Bucket) -> None:
 
 def test_the_cluster_decides_whether_new_buckets_are_private(bucket: Bucket, stranger) -> None:
     def doctor() -> bytes:
-        return subprocess.run(["quarry", "doctor"], capture_output=True).stdout
+        return subprocess.run(["quarry", "doctor"], capture_output=True, check=False).stdout
 
     assert b"private-buckets" not in doctor()
     quarry("cluster", "private-buckets", "off")

@@ -73,7 +73,7 @@ def test_a_spread_bucket_takes_puts_and_multipart_uploads(bucket: Bucket) -> Non
     upload.complete()
     assert bucket.get("b/joined") == FIRST + LAST
     assert bucket.keys() == sorted([*names, "b/joined"])
-    for name in bucket.keys():
+    for name in bucket.keys():  # noqa: SIM118
         bucket.delete_object(Key=name)
     bucket.delete_bucket()
 
@@ -105,4 +105,4 @@ def test_acls_and_lifecycle_rules_reach_every_shard(
     set_rules(bucket, {"Prefix": "two/", "Expiration": PAST})
     start_gateway()
     wait_until("the rule to be applied", lambda: not bucket.keys(Prefix="two/"))
-    assert "one/public" in bucket.keys()
+    assert "one/public" in bucket.keys()  # noqa: SIM118

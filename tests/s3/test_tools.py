@@ -24,7 +24,7 @@ def rclone(gateway: Gateway, key: Key) -> Program:
         "RCLONE_CONFIG_S3_ACCESS_KEY_ID": key.access_key,
         "RCLONE_CONFIG_S3_SECRET_ACCESS_KEY": key.secret_key,
     }
-    flags = "--retries 1 --low-level-retries 1 --s3-upload-cutoff 10M --s3-copy-cutoff 10M".split()
+    flags = ["--retries", "1", "--low-level-retries", "1", "--s3-upload-cutoff", "10M", "--s3-copy-cutoff", "10M"]
     return lambda *arguments: run("rclone", *flags, *arguments, env=remote)
 
 

@@ -62,7 +62,7 @@ def test_user_metadata_survives_a_restore_but_not_an_edit(bucket: Bucket, owner:
     for name in ("copy", "file"):
         bucket.copy_object(Key=name, CopySource=f"{bucket.name}/file", MetadataDirective="REPLACE", Metadata=sent)
     owner.run("snapshot", "create", bucket.path(), "before")
-    for name in bucket.keys():
+    for name in bucket.keys():  # noqa: SIM118
         assert bucket.head_object(Key=name)["Metadata"] == sent, name
         owner.run("append", bucket.path(name), stdin=b"more")
         assert bucket.head_object(Key=name)["Metadata"] == {}, name
@@ -102,7 +102,7 @@ def test_the_umask_of_the_gateway_decides_which_mode_is_kept(
     owner.run("mkdir", "-m", "755", bucket.path("kept"))
     for name in ("kept/object", "plain/object", "too/object"):
         generous.put(name)
-    for name in generous.keys():
+    for name in generous.keys():  # noqa: SIM118
         generous.delete_object(Key=name)
     assert quarry("ls", "-A", bucket.path()).split() == [b"kept"]
 

@@ -32,7 +32,7 @@ def test_an_upgraded_cluster_keeps_its_default(tmp_path: Path, monkeypatch: pyte
             bucket.put("plain")
             bucket.put("private", ACL="private")
             assert readable(other, bucket) == {"plain"}
-            assert b"private-buckets on" in subprocess.run(["quarry", "doctor"], capture_output=True).stdout
+            assert b"private-buckets on" in subprocess.run(["quarry", "doctor"], capture_output=True, check=False).stdout
 
         check(before := Bucket(owner, "before"))
         with refused("NotImplemented"):
@@ -72,4 +72,4 @@ def test_links_from_before_an_upgrade_publish_nothing(tmp_path: Path, monkeypatc
         assert readable(gateway.anonymous(), bucket) == {"public/put", "public/copied"}
         quarry("upgrade", "finalize")
         assert readable(gateway.anonymous(), bucket) == {"public/put", "public/copied"}
-        assert b"protected-hardlinks on" in subprocess.run(["quarry", "doctor"], capture_output=True).stdout
+        assert b"protected-hardlinks on" in subprocess.run(["quarry", "doctor"], capture_output=True, check=False).stdout

@@ -11,7 +11,18 @@ from urllib.parse import quote
 from xml.etree import ElementTree
 
 import pytest
-from harness import DEADLINE, MIB, Bucket, Gateway, Key, begin, contents, etag, send, sign
+from harness import (
+    DEADLINE,
+    MIB,
+    Bucket,
+    Gateway,
+    Key,
+    begin,
+    contents,
+    etag,
+    send,
+    sign,
+)
 from urllib3 import encode_multipart_formdata
 
 
@@ -125,4 +136,4 @@ def test_chromium_uses_a_bucket_from_another_origin(
     assert (results.pop("form"), bucket.get("form/ü.txt")) == ("form/ü.txt", b"data")
     expected = {"get": "data", "put": etag(b"data"), "unsigned": 403, "post": 204}
     assert results == (expected if is_allowed else dict.fromkeys(expected, "blocked"))
-    assert ("put" in bucket.keys()) == is_allowed
+    assert ("put" in bucket.keys()) == is_allowed  # noqa: SIM118

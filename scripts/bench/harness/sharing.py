@@ -54,9 +54,10 @@ class Task:
     def file(self, number: int) -> Path:
         return self.directory / f"w{self.writer}-{number}"
 
-    def verify(self, number: int, length: int, data: bytes) -> None:
+    def verify(self, number: int, length: int, data: bytes) -> bytes:
         if data != self.contents(number, length):
             raise ValueError(f"{self.directory}: item {number} of writer {self.writer} has the wrong contents")
+        return data
 
 
 def count(operations: Iterable[object]) -> int:
@@ -72,9 +73,7 @@ def write_records(task: Task) -> int:
 
 def read_records(task: Task) -> int:
     with open(task.directory / "records", "rb", buffering=0) as file:
-        return count(
-            task.verify(n, RECORD_BYTES, os.pread(file.fileno(), RECORD_BYTES, task.offset(n))) for n in task
-        )
+        return count(task.verify(n, RECORD_BYTES, os.pread(file.fileno(), RECORD_BYTES, task.offset(n))) for n in task)
 
 
 def write_files(task: Task) -> int:
