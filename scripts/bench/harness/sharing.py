@@ -6,6 +6,7 @@ The directories are the same one, each on another mount. The program prints a sa
 import dataclasses
 import fcntl
 import json
+import multiprocessing
 import os
 import random
 import sys
@@ -105,7 +106,8 @@ class Clients:
         self.shared = shared
         self.seconds = seconds
         self.samples: dict[str, Sample] = {}
-        self.processes = ProcessPoolExecutor(len(roots))
+        # With any other start method, the pool starts its processes on demand, during a measurement.
+        self.processes = ProcessPoolExecutor(len(roots), multiprocessing.get_context("fork"))
         for writer in range(1 if shared else len(roots)):
             self.directory(writer, 0).mkdir(parents=True)
             for name in ("records", "log"):

@@ -50,7 +50,8 @@ class OpenFile:
     The kernel copies between the mapping and `scratch`, so that SIGBUS becomes EFAULT or a short count.
     """
 
-    scratch = os.memfd_create("scratch")
+    # Portable builds of Python lack os.memfd_create.
+    scratch = LIBC.memfd_create(b"scratch", 0)
     pipe = os.pipe()
 
     def __init__(self, path):

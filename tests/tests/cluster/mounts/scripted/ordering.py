@@ -1,5 +1,6 @@
 """`-o writeback` keeps the order of each user's changes, and keeps them through a crash of the mount's process."""
 
+import ctypes
 import fcntl
 import json
 import mmap
@@ -50,6 +51,11 @@ def every_change_that_is_not_queued_waits_for_the_queue():
         with open(here / "lock") as other:
             fcntl.flock(other, fcntl.LOCK_EX)
 
+    def copy():
+        # Portable builds of Python lack os.copy_file_range.
+        start, target = (ctypes.byref(ctypes.c_int64(0)) for _ in range(2))
+        assert ctypes.CDLL(None).copy_file_range(source, start, file, target, ctypes.c_size_t(100), 0) > 0
+
     calls = {
         "create": lambda: (here / "marker").touch(),
         "mkdir": lambda: (here / "directory").mkdir(),
@@ -67,7 +73,7 @@ def every_change_that_is_not_queued_waits_for_the_queue():
         "store": store,
         "truncate": lambda: os.truncate(file, 8192),
         "fallocate": lambda: os.posix_fallocate(file, 0, 10_000),
-        "copy": lambda: os.copy_file_range(source, file, 100, 0, 0),
+        "copy": copy,
         "fsync": lambda: os.fsync(file),
         "unlock": lambda: (fcntl.lockf(locked, fcntl.LOCK_EX), fcntl.lockf(locked, fcntl.LOCK_UN)),
         "close": close_locked,
