@@ -65,8 +65,9 @@
       <groupId>org.apache.hadoop</groupId><artifactId>hadoop-yarn-server-tests</artifactId><version>${hadoop}</version>
       <classifier>tests</classifier>
     </dependency>
+    <!-- This must have the version of the bcprov that Hadoop brings. -->
     <dependency>
-      <groupId>org.bouncycastle</groupId><artifactId>bcpkix-jdk18on</artifactId><version>1.87</version>
+      <groupId>org.bouncycastle</groupId><artifactId>bcpkix-jdk18on</artifactId><version>1.82</version>
     </dependency>
     <!-- TeraSort. This release of it runs on the Hadoop above. -->
     <dependency>
