@@ -31,6 +31,9 @@ pub mod sampler;
 
 pub use faults::{clocks, damage, network, power, syncs};
 
+// Only the test binaries use it, and Cargo would warn of that.
+use object_store as _;
+
 /// Defines one test for each scenario. Every test gets a fixture of its own from `$start`, and ends it with its `end`
 /// method.
 #[macro_export]
