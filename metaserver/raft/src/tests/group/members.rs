@@ -117,7 +117,8 @@ fn a_removal_succeeds_however_its_steps_interleave_with_settling() {
                 tokio::time::sleep(Duration::from_millis(pause * pause)).await;
                 let leader = Arc::clone(&leader);
                 settling.spawn(async move { leader.settle_members().await });
-                tokio::task::yield_now().await;
+                // This is less than a round trip, so a change that the task makes is still uncommitted.
+                tokio::time::sleep(Duration::from_millis(1)).await;
             };
             outcome.unwrap_or_else(|error| panic!("pause {pause}, metaserver {gone}: {error}"));
             settling.join_all().await;
