@@ -200,6 +200,10 @@ unsafe extern "C" fn syscall(
 
 macro_rules! replace {
     ($($function:ident = $number:ident),*) => {$(
+        #[allow(
+            invalid_runtime_symbol_definitions,
+            reason = "callers use the C library's signature, whose arguments and result are in the same registers"
+        )]
         #[unsafe(no_mangle)]
         unsafe extern "C" fn $function(a: usize, b: usize, c: usize, d: usize, e: usize) -> isize {
             // SAFETY: the function has the arguments of its system call, which ignores the other registers.
@@ -218,6 +222,7 @@ replace!(
 // These are frequent, and a signal costs microseconds.
 replace!(
     epoll_wait = SYS_epoll_wait,
+    write = SYS_write,
     sendmsg = SYS_sendmsg,
     recvmmsg = SYS_recvmmsg
 );
@@ -225,21 +230,9 @@ replace!(
     uname = SYS_uname,
     statx = SYS_statx,
     readlink = SYS_readlink,
+    close = SYS_close,
     fcntl = SYS_fcntl
 );
-
-// The compiler requires the exact signatures of these two.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn write(fd: c_int, bytes: *const c_void, len: usize) -> isize {
-    // SAFETY: the arguments are the caller's.
-    unsafe { syscall(libc::SYS_write, fd as usize, bytes as usize, len, 0, 0, 0) }
-}
-
-#[unsafe(no_mangle)]
-unsafe extern "C" fn close(fd: c_int) -> c_int {
-    // SAFETY: the argument is the caller's.
-    unsafe { syscall(libc::SYS_close, fd as usize, 0, 0, 0, 0, 0) as c_int }
-}
 
 /// RocksDB's background threads serve all databases of the process, so they must not end with the host that started
 /// them. Unlike Rust's threads, they have no attributes.
