@@ -73,8 +73,10 @@ completions() { run "$work/quarry" completions "$1" | install -D -m 644 /dev/std
 
 # Prints the Debian packages of the shared libraries that the binary needs. The cross compiler's copies have other names.
 libraries() {
+  # These come before the directories of ld.so.conf, where a newer GCC has a libgcc that no package owns.
+  local directories=("-l/usr/$system/lib" "-l/lib/$system")
   : >"$work/debian/control"
-  (cd "$work" && DEB_HOST_ARCH=$architecture dpkg-shlibdeps --warnings=0 "-l/usr/$system/lib" -O "debian/$name/usr/bin/quarry") |
+  (cd "$work" && DEB_HOST_ARCH=$architecture dpkg-shlibdeps --warnings=0 "${directories[@]}" -O "debian/$name/usr/bin/quarry") |
     sed -n 's/-arm64-cross\|:arm64//g; s/^shlibs:Depends=//p'
 }
 

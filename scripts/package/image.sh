@@ -27,12 +27,21 @@ install /bin/busybox /usr/bin/{curl,flock} "$here"/packaging/container/*.sh "$ro
 for applet in $(busybox --list); do [ -e "$root/bin/$applet" ] || ln -s busybox "$root/bin/$applet"; done
 # The HDFS gateway loads GSSAPI at run time. It is among the libraries of curl.
 mapfile -t libraries < <(ldd "$root"/bin/{quarry,curl,flock} | grep -oP '\s\K/\S+' | sort -u)
-for file in "${libraries[@]}"; do install -D "$file" "$root$file"; done
+# The image has no ld.so.cache, so its loader would not find a library in a directory such as that of a newer GCC.
+standard=$(printf '%s\n' "${libraries[@]}" | grep -oP '.*(?=/libc\.so)')
+for file in "${libraries[@]}"; do
+  case $file in
+    */ld-linux*) install -D "$file" "$root$file" ;;
+    *) install -D "$file" "$root$standard/${file##*/}" ;;
+  esac
+done
 mkdir -p "$root"/{etc/ssl/certs,usr/share/doc/quarry}
 cat /usr/share/ca-certificates/mozilla/*.crt >"$root/etc/ssl/certs/ca-certificates.crt"
 cp -r /usr/share/{zoneinfo,common-licenses} "$root/usr/share"
 cp "$here/LICENSE" "$root/usr/share/doc/quarry"
-for package in busybox-static curl util-linux ca-certificates $(dpkg -S "${libraries[@]/#/*}" | cut -d: -f1 | sort -u); do
+# No package owns the libgcc of a newer GCC, but Debian's has the same licence.
+mapfile -t owners < <(dpkg -S "${libraries[@]/#/*}" 2>/dev/null | cut -d: -f1 | sort -u)
+for package in busybox-static curl util-linux ca-certificates libgcc-s1 "${owners[@]}"; do
   [ ! -e "/usr/share/doc/$package/copyright" ] || install -D -m 644 {,"$root"}"/usr/share/doc/$package/copyright"
 done
 printf '%s\n' root:x:0:0::/tmp:/bin/sh quarry:x:10000:10000::/tmp:/bin/sh >"$root/etc/passwd"
