@@ -23,12 +23,15 @@ JOBS = [
     ("rm", "`rm -rf`", 'rm -rf "$here/$tree" "$here/clone"'),
 ]
 
-# Commands that must succeed after a job.
+# Commands that must succeed after a job, once the second mount's cache has expired.
 CHECKS = {
     "grep": 'diff -r "$source" "$there/$tree" && diff -r "$source" "$there/copy"',
     "chmod": 'test -z "$(find "$there/$tree" -perm /044)"',
     "rm": 'test ! -e "$there/$tree" -a ! -e "$there/clone"',
 }
+
+# MooseFS caches names and attributes for a second.
+CACHE_SECONDS = 2
 
 PREPARE = """
 [ -d "$source.git" ] || (
@@ -64,4 +67,5 @@ def jobs(system: System, inputs: Inputs) -> Iterator[Sample]:
     shell(PREPARE)
     for key, _, command in JOBS:
         yield measure(partial(shell, f'{command} || exit; sync "$here"'))
-        shell(CHECKS.get(key, ""))
+        if check := CHECKS.get(key):
+            shell(f"{check} || {{ sleep {CACHE_SECONDS}; {check}; }}")

@@ -87,7 +87,8 @@ class Bench:
                     continue
                 pending = list(step.rows)
                 if not attempt(f"{setup.column}: {step.rows[0]}", partial(action, setup, step, pending)):
-                    for row in pending:
+                    # The check of the last row's work comes after its sample.
+                    for row in pending or step.rows[-1:]:
                         self.results.add(row, setup.column, None)
                     if setup in self.running:
                         print(self.running[setup].system.latest_logs(), file=sys.stderr)
