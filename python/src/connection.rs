@@ -93,7 +93,7 @@ impl Connection {
         Ok(Connection { client })
     }
 
-    /// The same connection for an open file: its calls fail after the next restore of the metadata.
+    /// Returns this connection for an open file. Its calls fail after the next restore of the metadata.
     fn until_restore(&self, py: Python<'_>) -> PyResult<Connection> {
         let client = ProcessLocal::new(py, self.client.get()?.until_restore())?;
         Ok(Connection { client })

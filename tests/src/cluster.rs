@@ -28,7 +28,7 @@ impl Dev {
         Dev::start_with(dir, dataservers, &[])
     }
 
-    /// The same with further arguments of `quarry dev`.
+    /// Starts a cluster with further arguments of `quarry dev`.
     pub fn start_with(dir: &Path, dataservers: u32, more: &[&'static str]) -> Result<Dev> {
         let mut dev = Dev {
             dir: dir.to_owned(),
@@ -57,7 +57,7 @@ impl Dev {
         Ok(())
     }
 
-    /// The same with these further arguments from now on.
+    /// Starts the cluster again, with these further arguments from now on.
     pub fn start_again_with(&mut self, more: &[&'static str]) -> Result<()> {
         self.more = more.to_vec();
         self.start_again()
@@ -132,12 +132,12 @@ impl Dev {
         crate::run::ok(&mut self.quarry(args))
     }
 
-    /// The same, and returns the standard output.
+    /// Runs a command that must succeed, and returns its standard output.
     pub fn stdout(&self, args: &[&str]) -> Result<String> {
         crate::run::stdout(&mut self.quarry(args))
     }
 
-    /// The same, parsed. The arguments must include `--json`.
+    /// Runs a command that must succeed, and parses its output. The arguments must include `--json`.
     pub fn parsed(&self, args: &[&str]) -> Result<serde_json::Value> {
         crate::run::json(&mut self.quarry(args))
     }

@@ -25,7 +25,7 @@ pub trait Admin {
     /// Runs `quarry --json ARGS`, which must succeed, and returns its standard output.
     fn quarry_output(&self, args: &[&str]) -> Result<Vec<u8>>;
 
-    /// The same, parsed. A command that prints nothing gives `null`.
+    /// Runs a command and parses its output. A command that prints nothing gives `null`.
     fn quarry_json(&self, args: &[&str]) -> Result<Value> {
         match self.quarry_output(args)? {
             output if output.is_empty() => Ok(Value::Null),
@@ -55,11 +55,11 @@ impl Admin for Drill {
 /// An erasure-coded chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Coded {
-    /// Its pool.
+    /// The chunk's pool.
     pub pool: PoolId,
-    /// Its id, as in the names of its files.
+    /// The chunk's id, as in the names of its files.
     pub chunk: String,
-    /// Its placement group.
+    /// The chunk's placement group.
     pub pg: PgId,
     /// The members of that group, by fragment index.
     pub members: Vec<(DiskId, ServerId)>,

@@ -79,7 +79,7 @@ impl<'a> Processes<'a> {
         Processes::init_with(dir, addresses, cable, &[])
     }
 
-    /// The same with further arguments of `quarry cluster init`.
+    /// Initializes a cluster with further arguments of `quarry cluster init`.
     pub fn init_with(
         dir: &Path,
         addresses: &[String],
@@ -91,7 +91,7 @@ impl<'a> Processes<'a> {
         Processes::init_several(dir, metaserver, dataservers, net, more)
     }
 
-    /// The same with these metaservers and dataservers.
+    /// Initializes a cluster with these metaservers and dataservers.
     pub fn init_several(
         dir: &Path,
         metaservers: &[String],
@@ -106,7 +106,7 @@ impl<'a> Processes<'a> {
         Ok(cluster)
     }
 
-    /// The same with this many servers, on free ports of this host.
+    /// Initializes a cluster with this many servers, on free ports of this host.
     pub fn on_free_ports(
         dir: &Path,
         metaservers: usize,
@@ -118,7 +118,7 @@ impl<'a> Processes<'a> {
         Processes::init_several(dir, meta, data, Net::Here, more)
     }
 
-    /// The same in a temporary directory, which is deleted with the cluster.
+    /// Initializes a cluster in a temporary directory, which is deleted with it.
     pub fn temporary(metaservers: usize, dataservers: usize, more: &[&str]) -> Result<Self> {
         let scratch = tempfile::tempdir()?;
         let dir = scratch.path().join("cluster");
@@ -399,7 +399,7 @@ impl<'a> Processes<'a> {
         ok(&mut self.quarry(args))
     }
 
-    /// The same with `--json`. Returns the parsed output.
+    /// Runs a command with `--json`, and parses its output.
     pub fn json(&self, args: &[&str]) -> Result<Value> {
         json(self.quarry(args).arg("--json"))
     }
@@ -409,7 +409,7 @@ impl<'a> Processes<'a> {
         stdout(&mut self.quarry(line.split_whitespace()))
     }
 
-    /// The same with `--json`. Returns the parsed output.
+    /// Runs a command line with `--json`, and parses its output.
     pub fn run_json(&self, line: &str) -> Result<Value> {
         self.json(&Vec::from_iter(line.split_whitespace()))
     }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 /// A released version.
 #[derive(Clone, Copy, Debug)]
 pub struct Release {
-    /// Its number, as in `fixtures/releases.txt`.
+    /// The release's number, as in `fixtures/releases.txt`.
     pub version: &'static str,
     /// The feature level of the clusters that it creates.
     pub level: u64,
@@ -39,7 +39,7 @@ impl Release {
         level: 5,
     };
 
-    /// Its binary, which `scripts/setup/release.sh` builds.
+    /// The release's binary, which `scripts/setup/release.sh` builds.
     pub fn binary(self) -> Result<PathBuf> {
         let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
         let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache"));

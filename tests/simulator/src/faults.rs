@@ -73,12 +73,12 @@ impl Host {
         Host(with_kernel(|kernel| kernel.add_host(name, drift_ppm)))
     }
 
-    /// Its host name.
+    /// The host's name.
     pub fn name(self) -> String {
         with_kernel(|kernel| kernel.hosts[self.0].name.clone())
     }
 
-    /// Its address.
+    /// The host's address.
     pub fn ip(self) -> Ipv4Addr {
         address_of(self.0)
     }

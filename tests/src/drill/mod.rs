@@ -49,7 +49,7 @@ const SPARE_HOSTS: usize = 3;
 /// The initial cluster and load of a drill.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
-    /// Its name, for the summary.
+    /// The drill's name, for the summary.
     pub name: &'static str,
     /// The number of metaservers.
     pub metaservers: usize,
@@ -67,7 +67,7 @@ pub struct Drill {
     pub cluster: Processes<'static>,
     /// The load.
     pub load: Load,
-    /// Their hosts.
+    /// The hosts of the servers and of the load.
     pub hosts: Arc<Hosts>,
     /// The system disk of all servers.
     disk: LoopDisk,
@@ -81,7 +81,7 @@ pub struct Drill {
     seed: u64,
     begun: Instant,
     longest: BTreeMap<Kind, Duration>,
-    /// It holds the disk's image, so it is dropped last.
+    /// The directory of the disk's image, which must be dropped last.
     _scratch: tempfile::TempDir,
 }
 

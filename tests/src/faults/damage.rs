@@ -21,7 +21,7 @@ const HEAD_LEN: usize = 40;
 /// Where a disk stores a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replica {
-    /// Its chunk file or segment.
+    /// The replica's chunk file or segment.
     pub path: PathBuf,
     /// The part of that file which belongs to it.
     pub bytes: Range<u64>,

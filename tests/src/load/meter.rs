@@ -51,11 +51,11 @@ pub struct Figures {
 /// The outcome of an operation.
 #[derive(Debug)]
 pub enum Outcome<T> {
-    /// It was acknowledged.
+    /// The operation was acknowledged.
     Done(T),
-    /// It may have been applied.
+    /// The operation may have been applied.
     Unknown,
-    /// It failed, which is recorded as a defect.
+    /// The operation failed, which is recorded as a defect.
     Failed,
 }
 

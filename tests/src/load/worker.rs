@@ -18,7 +18,7 @@ const READ_LEN: usize = 4 << 20;
 
 /// A client that runs one operation at a time.
 pub struct Worker {
-    /// Its client.
+    /// The worker's client.
     pub client: Client,
     /// The seeded source of its choices.
     pub random: SmallRng,
@@ -28,7 +28,7 @@ pub struct Worker {
     pub stop: Arc<AtomicBool>,
     /// The mean pause between two operations.
     pub pace: Duration,
-    /// Its own directory, or the file that it shares with other appenders.
+    /// The worker's own directory, or the file that it shares with other appenders.
     pub path: String,
 }
 

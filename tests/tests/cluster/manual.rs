@@ -31,7 +31,7 @@ fn run_examples(page: &str) -> Result<()> {
     run_examples_with(page, &[], &[])
 }
 
-/// The same with further directories of programs, and further environment variables.
+/// Runs a page's examples with further directories of programs, and further environment variables.
 pub fn run_examples_with(page: &str, tools: &[&Path], variables: &[(&str, &str)]) -> Result<()> {
     let text = fs::read_to_string(repository().join(page))?;
     let blocks = text.split("```sh\n").skip(1);

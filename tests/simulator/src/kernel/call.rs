@@ -20,7 +20,7 @@ pub fn errno<T>(code: c_int) -> Answer<T> {
     Err(Stop::Errno(code))
 }
 
-/// Its methods take only addresses that the call has passed, with the types that its manual page gives.
+/// A system call. Its methods take only addresses that it has passed, with the types that its manual page gives.
 pub struct Call {
     pub number: c_long,
     pub args: [usize; 6],

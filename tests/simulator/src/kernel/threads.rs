@@ -44,7 +44,7 @@ pub struct Threads {
     pub all: Vec<Thread>,
     pub current: usize,
     ready: Vec<usize>,
-    /// These two are ordered by time or address, and then by `sequence`.
+    /// Events are ordered by time and futexes by address, and then both by `sequence`.
     events: BTreeMap<(u64, u64), Event>,
     futexes: BTreeMap<(usize, u64), usize>,
     sequence: u64,

@@ -14,7 +14,7 @@ pub const METASERVERS: [&str; 3] = ["metaserver-1", "metaserver-2", "metaserver-
 const DATASERVERS: [&str; 3] = ["dataserver-1", "dataserver-2", "dataserver-3"];
 
 pub struct Cluster {
-    /// Its threads are on the host of the clients.
+    /// A runtime whose threads are on the host of the clients.
     runtime: Runtime,
     pub processes: Processes<'static>,
     hosts: Arc<Hosts>,

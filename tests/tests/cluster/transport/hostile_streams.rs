@@ -182,7 +182,7 @@ async fn by_a_user(user: &Identity, address: SocketAddr, peer: &PeerName) -> Res
     Ok(ended)
 }
 
-/// The same as a stranger, whom the server never answers.
+/// Sends the inputs as a stranger, whom the server never answers.
 async fn by_a_stranger(
     identity: &Identity,
     user: &Identity,

@@ -192,7 +192,7 @@ impl Generator {
         }
     }
 
-    /// The same step with paths, if they are known.
+    /// Rewrites a step to use paths, if they are known.
     pub fn by_path(&self, step: &Step) -> Option<Step> {
         Some(match step {
             Step::Create(place, tag) => Step::Create(self.path(place)?, *tag),

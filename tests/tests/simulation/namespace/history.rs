@@ -13,7 +13,7 @@ pub enum Outcome {
     Done,
     /// The state of the namespace did not allow it.
     Refused(Code),
-    /// It may take effect at any time between its start and the next [`Call::Everything`], or never.
+    /// The call may take effect at any time between its start and the next [`Call::Everything`], or never.
     Unknown,
 }
 

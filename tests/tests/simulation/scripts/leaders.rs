@@ -21,7 +21,7 @@ pub enum Fault {
     Stall,
     /// Cuts it off from its peers. Clients still reach it, so it could give them stale answers.
     Isolate,
-    /// Its entries still reach its peers, which may commit them later, but neither they nor clients reach it.
+    /// The leader's entries still reach its peers, which may commit them later, but neither they nor clients reach it.
     Deafen,
 }
 

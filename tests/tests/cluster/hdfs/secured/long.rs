@@ -55,7 +55,7 @@ fn the_contract_tests_pass_over_webhdfs_as_on_hdfs() -> Result<()> {
     Ok(())
 }
 
-/// It has no reducers, because a secured shuffle needs Hadoop's native library.
+/// The job has no reducers, because a secured shuffle needs Hadoop's native library.
 #[test]
 fn a_job_runs_as_a_proxied_user() -> Result<()> {
     let site = SecuredSite::start("privacy")?;

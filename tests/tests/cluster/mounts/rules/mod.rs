@@ -60,7 +60,7 @@ pub fn rules(local: &Path, mount: &Path) -> Result<()> {
     compare(local, mount, &all)
 }
 
-/// The same for a mount for containers, plus the rules that apply only there.
+/// Runs the rules on a mount for containers, including those that apply only there.
 pub fn rules_of_containers(local: &Path, mount: &Path) -> Result<()> {
     rules(local, mount)?;
     let more: [(&str, Rule); 3] = [

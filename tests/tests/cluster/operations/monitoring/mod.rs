@@ -102,7 +102,7 @@ struct Monitored {
     _gateway: Gateway,
     cluster: Processes<'static>,
     ports: Vec<u16>,
-    /// It holds everything else, so it is dropped last.
+    /// The directory of everything else, which must be dropped last.
     scratch: tempfile::TempDir,
 }
 
