@@ -29,8 +29,8 @@ pub const FILE_LOCK: Duration = Duration::from_millis(50);
 /// without the lock, because the first one still allows for earlier replies.
 pub const TRUNCATION_REPLY: Duration = FILE_LOCK.saturating_mul(3);
 
-/// How long a probe keeps the file's lock, and a call waits for a probe. Its path leads through the root, which may be
-/// locked or in a shard that is down.
+/// How long a probe keeps the file's lock, and a call waits for a probe or for the mount's own lookup of a moved directory.
+/// Their paths lead through the root, which may be locked or in a shard that is down.
 pub const PROBE: Duration = Duration::from_secs(2);
 
 /// The pause before the mount checks again for something that the kernel does not report.

@@ -12,7 +12,10 @@ use quarry_common::ids::{Gid, InodeId, ShardId, Uid, Version};
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::collections::hash_map::RandomState;
+use std::ffi::OsString;
 use std::hash::BuildHasher;
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -192,6 +195,23 @@ impl InodeTable {
     /// The kernel's dentry of a directory.
     pub fn place(&self, dir: InodeId) -> Option<Place> {
         self.cached().get(&dir)?.place.as_deref().cloned()
+    }
+
+    /// The path of a directory's dentry within the mount, if all its names are known and the kernel accepts its length.
+    pub fn path(&self, mut dir: InodeId) -> Option<PathBuf> {
+        let mut names = Vec::new();
+        let mut length = 0;
+        while dir != self.root {
+            let (parent, name) = self.place(dir)?;
+            length += name.len() + 1;
+            // This also ends a cycle of stale dentries.
+            if length > libc::PATH_MAX as usize {
+                return None;
+            }
+            names.push(OsString::from_vec(name.into()));
+            dir = parent;
+        }
+        Some(names.iter().rev().collect())
     }
 
     /// The last dentry of a directory, if a lookup in `parent` may make the kernel move that.

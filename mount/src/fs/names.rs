@@ -3,8 +3,8 @@
 use crate::fuse::attributes::node_kind;
 use crate::fuse::errno::FsResult;
 use crate::permissions::requester::Requester;
-use crate::state::MountState;
 use crate::state::listing::PAGE_ENTRIES;
+use crate::state::{Dentry, MountState};
 use fuser::{Errno, INodeNo, RenameFlags};
 use quarry_common::error::Code;
 use quarry_common::ids::InodeId;
@@ -30,9 +30,14 @@ pub fn new_mode(mode: u32, umask: u32) -> NewMode {
 }
 
 impl MountState {
-    /// Looks up a name. Returns `None` if it does not exist.
-    pub async fn lookup(&self, parent: INodeNo, name: &[u8]) -> FsResult<Option<Attr>> {
-        let found = self.find(parent, name).await;
+    /// Looks up a name. Returns `None` if it does not exist. `thread` is the caller, if the result goes to the kernel.
+    pub async fn lookup(
+        &self,
+        thread: Option<u32>,
+        parent: INodeNo,
+        name: &[u8],
+    ) -> FsResult<Option<Attr>> {
+        let found = self.find(thread, parent, name).await;
         match found.map_err(|failure| failure.errno("lookup")) {
             Ok(attr) => Ok(Some(attr)),
             Err(errno) if errno.code() == libc::ENOENT => Ok(None),
@@ -40,11 +45,15 @@ impl MountState {
         }
     }
 
-    async fn find(&self, parent: INodeNo, name: &[u8]) -> FsResult<Attr> {
+    async fn find(&self, thread: Option<u32>, parent: INodeNo, name: &[u8]) -> FsResult<Attr> {
         if matches!(name, b"." | b"..") {
             return Box::pin(self.find_by_handle(parent, name == b"..")).await;
         }
         let parent = self.inodes.inode(parent);
+        if let Some(thread) = thread {
+            let wanted = Dentry { parent, name };
+            self.complete_dentry_move(thread, Some(wanted)).await;
+        }
         let attr = match self.lookup_delegated(parent, name).await? {
             Some(file) if file.kind != FileKind::Directory => return Ok(file),
             Some(subdirectory) => subdirectory,
@@ -57,9 +66,10 @@ impl MountState {
             }
         };
         if attr.kind == FileKind::Directory
-            && let Some((old_parent, old_name)) = self.inodes.moved_from(attr.inode, parent)
+            && let Some(thread) = thread
+            && let Some(old) = self.inodes.moved_from(attr.inode, parent)
         {
-            Box::pin(self.prepare_dentry_move(old_parent, old_name)).await;
+            Box::pin(self.prepare_dentry_move(thread, attr.inode, old, parent)).await;
             self.recheck_search_permission(attr.inode).await;
             // The attributes may have changed during the wait.
             return Ok(self.current_attr(attr.inode).await?);

@@ -88,7 +88,7 @@ impl Filesystem for FileSystem {
         let name = owned(name);
         let thread = request.pid();
         let work = move |state: Arc<MountState>| async move {
-            let found = state.lookup(parent, &name).await?;
+            let found = state.lookup(Some(thread), parent, &name).await?;
             if found.is_none() {
                 // If this is the retry of an open, it ends here.
                 state.open_retries.begin(thread);
@@ -114,7 +114,9 @@ impl Filesystem for FileSystem {
         handle: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
+        let thread = request.pid();
         let work = move |state: Arc<MountState>| async move {
+            state.complete_dentry_move(thread, None).await;
             if let Some(handle) = handle {
                 state.files.get(handle)?.file.check()?;
             }

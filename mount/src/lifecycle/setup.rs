@@ -248,6 +248,7 @@ pub async fn new_state(
         maps_direct_files: AtomicBool::default(),
         lookup_stats: LookupStats::default(),
         moving: Marks::new(),
+        dentry_moves: Default::default(),
         open_retries: Default::default(),
         closes: Default::default(),
         claims: Default::default(),

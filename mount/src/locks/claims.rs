@@ -168,7 +168,7 @@ impl MountState {
         if data.is_empty() || table.size == 0 || !table.size.is_multiple_of(LMDB_SLOT_LEN) {
             return Ok(false);
         }
-        let data = Box::pin(self.lookup(self.inodes.number(table.parent), data)).await?;
+        let data = Box::pin(self.lookup(None, self.inodes.number(table.parent), data)).await?;
         Ok(data.is_some_and(|data| {
             open.lmdb_data
                 .get_or_init(|| self.claims.lmdb_data.mark(data.inode));

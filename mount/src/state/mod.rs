@@ -7,6 +7,7 @@ pub mod temporary;
 
 use crate::coherence::dir_cache::DirCache;
 use crate::coherence::driver::Kernel;
+use crate::coherence::driver::moved_dirs::DentryMoves;
 use crate::coherence::driver::stale_names::OpenRetries;
 use crate::coherence::inodes::{InodeTable, Place};
 use crate::coherence::lookup_stats::LookupStats;
@@ -95,6 +96,8 @@ pub struct MountState {
     pub lookup_stats: LookupStats,
     /// Marked during a rename between directories, for which the kernel holds a lock of the whole mount.
     pub moving: Arc<Marks<()>>,
+    /// The moves of dentries that may have failed.
+    pub dentry_moves: DentryMoves,
     /// The opens that the kernel is about to retry.
     pub open_retries: OpenRetries,
     /// Finishes queued closes for the clients that want their locks.

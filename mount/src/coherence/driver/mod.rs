@@ -12,6 +12,7 @@ pub mod housekeeping;
 pub mod invalidator;
 mod leases;
 mod mappings;
+pub mod moved_dirs;
 mod pages;
 mod probes;
 mod search_permission;
@@ -23,9 +24,10 @@ use super::inodes::InodeTable;
 use crate::restart::names::CachedNames;
 use calls::Calls;
 use fuser::Notifier;
+use libc::{CLOSE_RANGE_UNSHARE, SYS_close_range};
 use probes::Probes;
 use quarry_client::Client;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 use tokio::runtime::Handle;
@@ -35,6 +37,7 @@ pub struct Kernel {
     /// Set once mounted.
     pub notifier: OnceLock<Notifier>,
     pub probes: Probes,
+    mountpoint: PathBuf,
     inodes: Arc<InodeTable>,
     directories: Mutex<Directories>,
     leases: Arc<CachedNames>,
@@ -54,6 +57,7 @@ impl Kernel {
         Arc::new(Kernel {
             notifier: OnceLock::new(),
             probes: Probes::new(place),
+            mountpoint: place.to_owned(),
             inodes,
             directories: Mutex::default(),
             leases,
@@ -76,4 +80,15 @@ async fn briefly<T>(work: impl Future<Output = T>) -> Option<T> {
     tokio::time::timeout(deadlines::ACKNOWLEDGEMENT, work)
         .await
         .ok()
+}
+
+/// Gives this thread a descriptor table of its own with only the standard streams, before it uses a path in the mount. If the
+/// process is killed, the thread keeps waiting for its reply, and only closing the FUSE device ends that wait. This has no effect
+/// before Linux 5.9.
+///
+/// # Safety
+/// The thread must then use only descriptors that it opens itself.
+unsafe fn close_inherited_descriptors() {
+    // SAFETY: the call unshares the table before it closes anything, so other threads keep their descriptors.
+    unsafe { libc::syscall(SYS_close_range, 3, u32::MAX, CLOSE_RANGE_UNSHARE) };
 }

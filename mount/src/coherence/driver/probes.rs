@@ -3,13 +3,13 @@
 //! A probe uses a random name in the root's `.snapshot`. That directory is read-only, so no call keeps it locked.
 
 use super::calls::FileHost;
+use super::close_inherited_descriptors;
 use super::files::CachedFile;
 use crate::coherence::call::Verdict;
 use crate::coherence::file::ranges::Serial;
 use crate::coherence::file::{Event, ProbeAction, ProbeEvent};
 use crate::fuse::errno::FsResult;
 use fuser::Errno;
-use libc::{CLOSE_RANGE_UNSHARE, SYS_close_range};
 use quarry_client::SNAPSHOT_FOLDER;
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::Attr;
@@ -132,14 +132,13 @@ impl Probe {
         Errno::ENODATA
     }
 
-    /// Makes the calls on threads without the process's descriptors. If the process is killed, those keep waiting for their
-    /// replies, and only closing the FUSE device ends the wait. Waking a task takes a descriptor, so this thread reports for them.
+    /// Makes the calls on threads without the process's descriptors. Waking a task takes a descriptor, so this thread reports
+    /// for them.
     fn run(&self, actions: Receiver<ProbeAction>) {
         let (events, received) = mpsc::channel();
         let isolated = move || {
-            // SAFETY: the call gives this thread a descriptor table of its own before it closes anything, and the
-            // thread uses no descriptor that it has not opened. It fails without effect before Linux 5.9.
-            unsafe { libc::syscall(SYS_close_range, 3, u32::MAX, CLOSE_RANGE_UNSHARE) };
+            // SAFETY: the thread uses no descriptor that it has not opened.
+            unsafe { close_inherited_descriptors() };
             // The receiver outlives this thread.
             self.make_calls(self.look_up()?, actions, &|event| drop(events.send(event)));
             self.is_closed.store(true, Ordering::SeqCst);

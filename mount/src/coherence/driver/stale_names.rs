@@ -1,20 +1,14 @@
 //! Repairs stale dentries that the kernel still has, because their invalidation is late or the mount got none.
 
-use super::briefly;
-use crate::coherence::deadlines;
 use crate::coherence::inodes::NameEpoch;
 use crate::fuse::errno::FsResult;
 use crate::state::{Dentry, MountState};
 use fuser::Errno;
 use quarry_client::MetadataCache;
-use quarry_common::error::Code;
 use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
-use quarry_common::task;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::collections::VecDeque;
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::sync::Mutex;
 use std::time::Instant;
 
@@ -91,35 +85,5 @@ impl MountState {
             return self.open_retries.end(thread, Err(Errno::ESTALE.into()));
         }
         Ok(())
-    }
-
-    /// Prepares the kernel for a lookup that moves a directory's dentry from `parent`.
-    ///
-    /// A directory can have only one dentry. The kernel moves it by itself, but fails with `ESTALE` while any rename
-    /// between directories is in progress, including the one that makes the lookup (`__d_unalias` in fs/dcache.c). So this
-    /// removes the old dentry. That is impossible while a file below it is open, so it also waits for such a rename.
-    pub async fn prepare_dentry_move(&self, parent: InodeId, name: Box<[u8]>) {
-        // Removing the dentry of a new entry with that name would detach the mounts below it.
-        let is_unused = match self.client.lookup(parent, &name).await {
-            Ok(new) => !self.inodes.contains(new.inode),
-            Err(error) => matches!(error.code, Code::NotFound | Code::Stale),
-        };
-        if is_unused
-            && !self.kernel.directories().is_locked(parent)
-            && let Some(notifier) = self.kernel.notifier.get().cloned()
-        {
-            let parent = self.inodes.number(parent);
-            let removal = task::spawn_blocking(move || {
-                notifier.inval_entry(parent, OsStr::from_bytes(&name))
-            });
-            // If the caller has locked `parent`, the removal runs before the kernel retries the call.
-            briefly(removal).await;
-        }
-        if self.moving.contains(()) {
-            self.moving.until_unmarked(()).await;
-            // The kernel keeps its lock until it has applied the reply, and another rename may follow.
-            tokio::time::sleep(deadlines::RENAME_REPLY).await;
-            self.moving.until_unmarked(()).await;
-        }
     }
 }

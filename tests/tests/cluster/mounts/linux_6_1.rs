@@ -20,6 +20,7 @@ mod long {
             "a_remote_truncation",
             "a_seek_finds_no_size",
             "a_name_never_arrives_before_its_data",
+            "an_open_file_does_not_fail_the_rename",
             "the_pieces_of_an_asynchronous_append",
         ])
     }

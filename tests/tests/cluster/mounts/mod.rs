@@ -327,6 +327,7 @@ scenarios! {
         it.with_third("ttl=60", |ttl| caching::stale_names::a_write_reaches_the_file_that_has_the_name(&it.one, ttl));
     a_stale_name_does_not_fail_the_rename_of_a_directory:
         it.with_third("strict", |strict| caching::stale_names::a_moved_directory_can_be_moved_on(&it.one, strict));
+    an_open_file_does_not_fail_the_rename_of_a_directory: caching::stale_names::a_moved_directory_can_be_moved_on(&it.one, &it.other);
     a_rename_does_not_fail_the_lookup_of_a_moved_directory:
         it.with_third("rw", |third| caching::stale_names::a_moved_directory_is_found_during_a_rename(&it.one, third, &it.other));
     a_strict_mount_sees_remote_changes:

@@ -2,10 +2,12 @@
 
 use anyhow::{Context, Result, ensure};
 use quarry_tests::mounts::Mount;
+use rustix::fs::{CWD, RenameFlags, renameat, renameat_with};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
 use std::io::read_to_string;
 use std::os::fd::AsRawFd;
+use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
@@ -37,19 +39,70 @@ pub fn a_write_reaches_the_file_that_has_the_name(one: &Mount, stale: &Mount) ->
     })
 }
 
+/// The use of a name before or after a directory has it.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Reuse {
+    None,
+    OfOldName,
+    OfNewName,
+}
+
+/// A rename between directories that names the moved directory.
+#[derive(Clone, Copy, Debug)]
+enum Rename {
+    ByPath,
+    ByDescriptors,
+    AsTarget,
+}
+
+/// A directory that another mount has moved can be renamed here at once, whatever keeps its old dentry.
 pub fn a_moved_directory_can_be_moved_on(one: &Mount, stale: &Mount) -> Result<()> {
-    for dir in ["from", "via", "to"] {
-        fs::create_dir(stale.at(dir))?;
-    }
-    for (name, is_reused) in [("a", false), ("b", true)] {
-        let [from, via, to] = ["from", "via", "to"].map(|dir| format!("{dir}/{name}"));
-        fs::create_dir_all(stale.at(&from).join("inside"))?;
-        fs::rename(one.at(&from), one.at(&via))?;
-        if is_reused {
-            fs::create_dir(one.at(&from))?;
+    let mut number = 0;
+    for open in [None, Some(""), Some("inside"), Some("inside/file")] {
+        for reuse in [Reuse::None, Reuse::OfOldName, Reuse::OfNewName] {
+            for rename in [Rename::ByPath, Rename::ByDescriptors, Rename::AsTarget] {
+                number += 1;
+                let top = format!("moves-{number}");
+                move_on(&one.at(&top), &stale.at(&top), open, reuse, rename)
+                    .with_context(|| format!("open: {open:?}, reuse: {reuse:?}, {rename:?}"))?;
+            }
         }
-        fs::rename(stale.at(&via), stale.at(&to))?;
-        ensure!(one.at(&to).join("inside").is_dir());
+    }
+    Ok(())
+}
+
+fn move_on(
+    one: &Path,
+    stale: &Path,
+    open: Option<&str>,
+    reuse: Reuse,
+    rename: Rename,
+) -> Result<()> {
+    for dir in ["from/dir/inside", "via", "to/dir"] {
+        fs::create_dir_all(stale.join(dir))?;
+    }
+    fs::write(stale.join("from/dir/inside/file"), "")?;
+    if reuse == Reuse::OfNewName {
+        fs::create_dir(stale.join("via/dir"))?;
+    }
+    let via = File::open(stale.join("via"))?;
+    let to = File::open(stale.join("to"))?;
+    let _open = open
+        .map(|path| File::open(stale.join("from/dir").join(path)))
+        .transpose()?;
+    fs::rename(one.join("from/dir"), one.join("via/dir"))?;
+    if reuse == Reuse::OfOldName {
+        fs::create_dir(one.join("from/dir"))?;
+    }
+    let [moved, other] = ["via/dir", "to/dir"].map(|path| stale.join(path));
+    match rename {
+        Rename::ByPath => renameat(CWD, moved, CWD, other)?,
+        Rename::ByDescriptors => renameat(via, "dir", to, "dir")?,
+        Rename::AsTarget => renameat_with(CWD, other, CWD, moved, RenameFlags::EXCHANGE)?,
+    }
+    for top in [one, stale] {
+        ensure!(top.join("to/dir/inside/file").is_file());
+        ensure!(!top.join("via/dir/inside").exists());
     }
     Ok(())
 }
