@@ -102,6 +102,11 @@ impl Drives {
         Ok(())
     }
 
+    /// Trims all drives and `system`.
+    pub(super) fn trim(&self, system: &LoopDisk) -> Result<()> {
+        self.all.iter().chain([system]).try_for_each(LoopDisk::trim)
+    }
+
     /// Cuts the power of all drives and of `system`.
     pub(super) fn cut_power(&self, system: &LoopDisk) -> Result<()> {
         self.all

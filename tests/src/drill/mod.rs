@@ -321,6 +321,11 @@ impl Drill {
         self.end_period(off + GAP_MAX)
     }
 
+    /// Returns the free space of all drives to this machine's disk.
+    pub fn trim_drives(&self) -> Result<()> {
+        self.drives.trim(&self.disk)
+    }
+
     /// Prints the longest stalls, and fails if one exceeds `gap_max`.
     pub fn end_period(&mut self, gap_max: Duration) -> Result<()> {
         let figures = self.load.figures();

@@ -49,6 +49,11 @@ impl LoopDisk {
         &self.mount
     }
 
+    /// Removes the free blocks from the image, which otherwise keeps every block that was ever written.
+    pub fn trim(&self) -> Result<()> {
+        tool("fstrim", [&self.mount]).map(drop)
+    }
+
     fn mount(&self) -> Result<()> {
         let args = [
             text("-o"),

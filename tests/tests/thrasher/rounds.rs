@@ -92,6 +92,7 @@ impl Thrasher<'_> {
                 self.play(round)?;
                 if let Some(soak) = &mut self.soak {
                     soak.sample(self.drill)?;
+                    self.drill.trim_drives()?;
                 }
             }
             self.fail_the_mirror()?;
@@ -211,7 +212,10 @@ impl Thrasher<'_> {
         let disk = disks.choose(&mut drill.random).context("no disk")?;
         drill.say(&format!("{} is lost", disk.display()));
         drill.cluster.kill(server)?;
+        let lost = std::fs::read_link(disk)?;
         drill.install_drive(disk)?;
+        // The old drive stays mounted, and a soak loses dozens.
+        std::fs::remove_dir_all(lost)?;
         drill
             .cluster
             .start_with(server, &[&format!("--replace-disk={}", disk.display())])
