@@ -54,7 +54,7 @@ pub struct WriteRequest<'a> {
 pub enum Need {
     /// A size that is not too low, until the deadline of an acknowledgement.
     Growth,
-    /// The exact size, until that deadline or until a local call is found to be in the way.
+    /// The exact size and the end of its zeroing, until that deadline or until a local call is found to be in the way.
     Acknowledgement,
     /// The exact size, which the caller goes on to use.
     Size,

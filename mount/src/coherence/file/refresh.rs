@@ -318,6 +318,8 @@ impl Step<'_> {
         let is_ready = match (waiter.stage, waiter.need) {
             (Stage::Queued | Stage::Refreshing, _) => false,
             (Stage::Done, Need::Lock) => !probe.is_some_and(|probe| probe.may_zero()),
+            // A lookup that may still zero a page would fail a write that begins after the truncation has returned.
+            (Stage::Done, Need::Acknowledgement) => self.pending_zeroings().next().is_none(),
             (Stage::Done, _) | (Stage::Probing(..), Need::Growth) => true,
             // A local call may be waiting for another mount, which waits for this one.
             (Stage::Probing(..), _) if self.work.truncation.is_some() => true,

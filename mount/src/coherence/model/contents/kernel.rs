@@ -28,6 +28,8 @@ pub struct Inode {
     attr_version: Shared<u64>,
     has_valid_attributes: Shared<bool>,
     is_size_unstable: Shared<bool>,
+    /// Whether a thread that waits for a lock can lose it to a later one, because it is slow to wake.
+    pub has_unfair_locks: Shared<bool>,
     pages: RefCell<[Option<Rc<Page>>; PAGES]>,
 }
 
@@ -48,6 +50,14 @@ impl Inode {
 
     fn page(&self, index: usize) -> Option<Rc<Page>> {
         self.pages.borrow()[index].clone()
+    }
+
+    /// Lets later threads overtake one that is about to wait for `lock`, if the locks are unfair.
+    pub async fn yield_to_later(&self, lock: &Mutex<()>) {
+        if self.has_unfair_locks.get() && lock.try_lock().is_err() {
+            drop(lock.lock().await);
+            sleep_ms(1..10).await;
+        }
     }
 
     /// Locks a cached page, unless it is dropped meanwhile.
@@ -76,6 +86,9 @@ impl Inode {
     async fn truncate_pages(&self, size: usize) {
         preempt().await;
         for index in size / PAGE_CELLS..PAGES {
+            if let Some(page) = self.page(index) {
+                self.yield_to_later(&page.lock).await;
+            }
             if let Some((page, _guard)) = self.lock_page(index).await {
                 match size.saturating_sub(index * PAGE_CELLS) {
                     0 => self.pages.borrow_mut()[index] = None,

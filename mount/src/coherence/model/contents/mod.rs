@@ -75,6 +75,8 @@ struct Setup {
     stops_mounts: bool,
     starves_callers: bool,
     preempts_before_size_check: bool,
+    /// A probe's threads can be overtaken at a lock, and programs repeat an interrupted write at once.
+    has_unfair_locks: bool,
     is_detached: bool,
     /// The checks allow nothing for the limits that the manual states.
     is_exact: bool,
@@ -110,6 +112,8 @@ struct Computer {
     placed: Mutex<usize>,
     stream: Mutex<()>,
     acknowledged: watch::Sender<usize>,
+    /// The last version that the mount has acknowledged without leaving a higher size in the kernel.
+    applied: Shared<usize>,
 }
 
 fn start(setup: Setup) -> [Rc<Computer>; 2] {
@@ -135,11 +139,13 @@ fn start(setup: Setup) -> [Rc<Computer>; 2] {
             placed: Mutex::default(),
             stream: Mutex::default(),
             acknowledged: watch::Sender::new(0),
+            applied: Shared::default(),
         })
     });
     for (computer, other) in computers.iter().zip(computers.iter().rev()) {
         computer.other.replace(Rc::downgrade(other));
         computer.inode.size.set(FIRST_LEN);
+        computer.inode.has_unfair_locks.set(setup.has_unfair_locks);
         let mut core = computer.core.borrow_mut();
         if setup.is_inherited {
             *core = FileState::inherited();
@@ -175,6 +181,20 @@ impl Computer {
         });
     }
 
+    /// Repeats a buffered write while it is interrupted, and checks that each such attempt races with a truncation.
+    async fn write_until_stored(self: &Rc<Self>, data: &[Cell]) -> usize {
+        loop {
+            let applied = self.applied.get();
+            if let Ok(version) = self.buffered_write(data).await {
+                return version;
+            }
+            let states = &self.cluster.history.borrow().states[applied..];
+            check(!states.is_sorted_by_key(Vec::len), || {
+                "a write was interrupted by an acknowledged truncation".into()
+            });
+        }
+    }
+
     async fn change(self: &Rc<Self>, call: Call) {
         let cluster = &self.cluster;
         let began_at = cluster.clock.get();
@@ -191,6 +211,9 @@ impl Computer {
             vec![cell; draw(1..if call == Call::Append { PAGE_CELLS } else { 3 * PAGE_CELLS })];
         self.trace(|| format!("{call:?} {data:?}"));
         let result = match call {
+            Call::BufferedWrite if self.setup.has_unfair_locks => {
+                Ok(self.write_until_stored(&data).await)
+            }
             Call::BufferedWrite => self.buffered_write(&data).await,
             Call::DirectWrite | Call::AsyncWrite => {
                 self.direct_write(Some(0), &data, call == Call::AsyncWrite)
@@ -407,6 +430,15 @@ fn no_call_fails_with_direct_writes_and_truncations_to_one_size() {
 }
 
 #[test]
+fn a_truncation_that_has_lowered_the_size_interrupts_no_later_write() {
+    let setup = Setup {
+        has_unfair_locks: true,
+        ..with(&[Call::BufferedWrite, Call::Truncate])
+    };
+    always(|| race(setup));
+}
+
+#[test]
 fn no_call_fails_without_truncations() {
     always(|| {
         race(with(&[
@@ -598,6 +630,16 @@ fn counterexample_a_buffered_write_races_with_a_truncation() {
         ..with(&[Call::BufferedWrite, Call::Truncate])
     };
     sometimes("BufferedWrite was interrupted", 28, || race(setup));
+}
+
+#[test]
+fn counterexample_a_local_call_delays_a_truncation_past_its_acknowledgement() {
+    let setup = Setup {
+        has_unfair_locks: true,
+        is_exact: true,
+        ..with(&[Call::BufferedWrite, Call::Truncate])
+    };
+    sometimes("an acknowledged truncation", 6_296, || race(setup));
 }
 
 #[test]

@@ -150,6 +150,7 @@ impl Computer {
                 Some(ProbeEvent::Opened)
             }
             ProbeAction::Lock => {
+                self.inode.yield_to_later(&self.inode.lock).await;
                 let _locked = self.inode.lock.lock().await;
                 preempt().await;
                 self.begin()
@@ -275,7 +276,10 @@ impl Computer {
         let version = self.cluster.history.borrow().version();
         if *self.acknowledged.borrow() < version {
             self.core.borrow_mut().is_shared = true;
-            self.revalidate(Need::Acknowledgement).await;
+            let current = self.revalidate(Need::Acknowledgement).await;
+            if self.inode.size.get() <= cells(current.size) || self.setup.is_exact {
+                self.applied.set(version);
+            }
             self.inode.invalidate_attributes();
             self.acknowledged.send_replace(version);
         }
