@@ -66,6 +66,9 @@ pub struct Health {
     heard: HashMap<ServerId, LastHeartbeat>,
     /// When each dataserver that joined under this leader began to register.
     joined_at: HashMap<ServerId, Instant>,
+    /// The disks whose paths were registered as other disks. Such a disk stays out until it is registered again, because
+    /// its liveness can still come from a heartbeat that was sent before the replacement.
+    replaced: BTreeSet<DiskId>,
     histories: HashMap<DiskId, DiskHistory>,
     /// Each disk's downtime under earlier leaders, kept until it reports healthy.
     down_before: HashMap<DiskId, Duration>,
@@ -193,6 +196,7 @@ impl Health {
             timeouts,
             heard: HashMap::new(),
             joined_at: HashMap::new(),
+            replaced: BTreeSet::new(),
             histories: HashMap::new(),
             down_before: HashMap::new(),
             noted: HashMap::new(),
@@ -230,10 +234,24 @@ impl Health {
         }
     }
 
-    /// Starts the timeout of a new dataserver, whose disks appear in the map before its first report.
-    pub(crate) fn handle_registering(&mut self, map: &ClusterMap, server: ServerId, now: Instant) {
+    /// Prepares for a registration, which changes the map before its reports count as a heartbeat. Starts the timeout of
+    /// a new dataserver, and records which disks are replaced.
+    pub(crate) fn handle_registering(
+        &mut self,
+        map: &ClusterMap,
+        server: ServerId,
+        reports: &[DiskReport],
+        now: Instant,
+    ) {
         if !map.topology.servers.contains_key(&server) {
             self.joined_at.insert(server, now);
+        }
+        for (id, disk) in map.disks_of(server) {
+            if reports.iter().any(|report| report.disk == Some(id)) {
+                self.replaced.remove(&id);
+            } else if reports.iter().any(|report| report.path == disk.path) {
+                self.replaced.insert(id);
+            }
         }
     }
 
@@ -364,7 +382,8 @@ impl Health {
             let down_for = self.down_for(*id, now);
             let long = down_for.is_some_and(|down_for| down_for >= self.timeouts.out_after);
             let is_held = || *many || self.planned.maintenance.contains_key(&disk.server);
-            Some((*id, history.liveness.state(disk.state, long && !is_held())?))
+            let state = history.liveness.state(disk.state, long && !is_held())?;
+            (state == DiskState::Out || !self.replaced.contains(id)).then_some((*id, state))
         };
         map.topology.disks.iter().filter_map(state).collect()
     }

@@ -168,7 +168,7 @@ impl ClusterService {
         }
         let mut reports = registration.disks.clone();
         self.health()
-            .handle_registering(&self.map(), server, Instant::now());
+            .handle_registering(&self.map(), server, &reports, Instant::now());
         let disks = self.commit_registration(server, registration).await?;
         self.state.survey.expire(server);
         self.forget_faults(server);

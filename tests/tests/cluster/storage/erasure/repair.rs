@@ -140,6 +140,8 @@ mod long {
                 &["--replace-disk", disk.to_str().context("not UTF-8")?],
             )?;
         }
+        let disks = String::from_utf8(cluster.ok(["disk", "list"])?.stdout)?;
+        ensure!(disks.matches(" replaced ").count() == M, "{disks}");
         erasure::poll_until("the fragments are rebuilt", || {
             let (report, _) = fsck(cluster.quarry(["fsck", "--deep", FILE]))?;
             Ok(report["clean"] == true)

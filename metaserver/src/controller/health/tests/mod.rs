@@ -1,5 +1,7 @@
 //! Tests how the leader reacts to heartbeats, shutdown notices, failure reports and silence.
 
+mod replacements;
+
 use super::*;
 use crate::controller::counts::tests::{cluster, pin_targets};
 use quarry_common::ids::OpenNumber;
@@ -579,7 +581,7 @@ fn the_timeout_of_a_new_server_starts_with_its_registration() {
     let mut leader = Leader::new(3);
     (0..60).for_each(|_| leader.second(1..=3));
     let health = &mut leader.health;
-    health.handle_registering(&leader.map, ServerId(4), leader.now);
+    health.handle_registering(&leader.map, ServerId(4), &[], leader.now);
     leader.map = cluster(4);
     leader.map.topology.changed_at.0 += 1;
     leader.second(1..=3);
