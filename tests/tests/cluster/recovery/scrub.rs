@@ -132,10 +132,12 @@ fn damage_is_found_and_repaired_and_what_is_lost_stays_known() -> Result<()> {
     let first = disks.find(|disk| disk["server"] == 1).context("a disk")?;
     let first = format!("disk {}", first["disk"]);
     let (one, ok) = json(dev, &["scrub", "start", "--wait", "--disk", &first])?;
-    ensure!(
-        ok && one["found"] == 3 && one["disks"][1].is_null(),
-        "{one:#}"
-    );
+    // Compaction also verifies the records of a segment, and may find the small chunk first.
+    let is_counted = matches!(one["found"].as_u64(), Some(2 | 3));
+    ensure!(ok && is_counted && one["disks"][1].is_null(), "{one:#}");
+    for (chunk, data) in &files {
+        replica(dev, 1, *chunk)?.expect(*chunk, data)?;
+    }
     let (all, ok) = json(dev, &["scrub", "start", "--wait"])?;
     // That disk's repair may have reported the other damaged replicas already.
     ensure!(
