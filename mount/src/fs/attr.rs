@@ -2,6 +2,7 @@
 
 use super::names::permissions;
 
+use crate::coherence::driver::open_retries::Attempt;
 use crate::coherence::file::Need;
 use crate::fuse::errno::FsResult;
 use crate::permissions::access::AccessMask;
@@ -92,6 +93,7 @@ impl MountState {
     pub async fn setattr(
         &self,
         requester: Requester,
+        attempt: Attempt,
         number: INodeNo,
         handle: Option<FileHandle>,
         change: Change,
@@ -99,7 +101,7 @@ impl MountState {
         let _locked = self.kernel.mark_locked(number);
         let inode = self.live_inode(number)?;
         self.check_root().await?;
-        self.check_name_of(inode, requester.pid).await?;
+        self.check_name_of(inode, attempt).await?;
         let set = self.permissions.to_cluster_ids(change.attributes());
         let with_size = SetAttr {
             size: change.size,

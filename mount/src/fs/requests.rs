@@ -11,6 +11,7 @@ use super::{
     found, made, nothing, probed, read, renamed, under, written, xattr,
 };
 use crate::coherence::driver::calls::FileHost;
+use crate::coherence::driver::open_retries::Attempt;
 use crate::coherence::file::{Event, WritePath};
 use crate::fuse::interrupts::has_ended;
 use crate::permissions::access::AccessMask;
@@ -86,12 +87,12 @@ impl Filesystem for FileSystem {
         }
         let finish = under(parent, name, found);
         let name = owned(name);
-        let thread = request.pid();
+        let attempt = Attempt::of(request);
         let work = move |state: Arc<MountState>| async move {
-            let found = state.lookup(Some(thread), parent, &name).await?;
+            let found = state.lookup(Some(attempt.thread), parent, &name).await?;
             if found.is_none() {
                 // If this is the retry of an open, it ends here.
-                state.open_retries.begin(thread);
+                state.open_retries.begin(attempt);
             }
             Ok(found)
         };
@@ -170,8 +171,11 @@ impl Filesystem for FileSystem {
         if let Some(call) = &truncation {
             call.report(Event::TruncationBegun);
         }
+        let attempt = Attempt::of(request);
         let work = move |state: Arc<MountState>| async move {
-            let attr = state.setattr(requester, number, handle, change).await?;
+            let attr = state
+                .setattr(requester, attempt, number, handle, change)
+                .await?;
             if let Some(call) = truncation {
                 call.ask(Event::TruncationCommitted).await;
             }
@@ -326,16 +330,16 @@ impl Filesystem for FileSystem {
     }
 
     fn open(&self, request: &Request, number: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let thread = request.pid();
+        let attempt = Attempt::of(request);
         let requester = Requester::of(request);
         let work = move |state: Arc<MountState>| async move {
             let want = AccessMask::of_open(flags.0);
             state.check_root().await?;
             state.check_squashed(requester, number, want).await?;
             // An NFS server opens files by their handles, and does not retry.
-            let may_retry = state.open_retries.begin(thread) && state.export.is_none();
+            let may_retry = state.open_retries.begin(attempt) && state.export.is_none();
             let opened = state.open(number, flags.0, may_retry).await;
-            let mut open = state.open_retries.end(thread, opened)?;
+            let mut open = state.open_retries.end(attempt, opened)?;
             open.opener = requester.uid;
             Ok(open)
         };
@@ -374,12 +378,12 @@ impl Filesystem for FileSystem {
     ) {
         let operation = Operation::making("create", parent, name);
         let (requester, name, new_name) = (Requester::of(request), owned(name), owned(name));
-        let thread = request.pid();
+        let attempt = Attempt::of(request);
         let work = move |state: Arc<MountState>| async move {
             let mode = new_mode(mode, umask);
-            state.open_retries.begin(thread);
+            state.open_retries.begin(attempt);
             let made = state.create(requester, (parent, &name), mode, flags).await;
-            state.open_retries.end(thread, made)
+            state.open_retries.end(attempt, made)
         };
         let finish = move |state: &MountState, reply, new| {
             let parent = state.inodes.inode(parent);

@@ -138,6 +138,11 @@ impl PendingRequests {
         self.add(request, counter + u64::from(!is_takeover));
     }
 
+    /// Whether a request is unanswered.
+    pub fn contains(&self, unique: RequestId) -> bool {
+        lock(&self.requests).contains_key(&unique.0)
+    }
+
     /// Records that a request's caller received a signal, which the kernel reports only once.
     pub fn handle_signal(&self, unique: RequestId) {
         if let Some((_, record)) = lock(&self.requests).get(&unique.0) {

@@ -1,6 +1,7 @@
 //! Connects to the cluster and builds the state of a mount.
 
 use crate::coherence::driver::Kernel;
+use crate::coherence::driver::open_retries::OpenRetries;
 use crate::coherence::inodes::InodeTable;
 use crate::coherence::lookup_stats::LookupStats;
 use crate::coherence::marks::Marks;
@@ -249,7 +250,7 @@ pub async fn new_state(
         lookup_stats: LookupStats::default(),
         moving: Marks::new(),
         dentry_moves: Default::default(),
-        open_retries: Default::default(),
+        open_retries: OpenRetries::new(store.clone()),
         closes: Default::default(),
         claims: Default::default(),
         readable: Marks::new(),

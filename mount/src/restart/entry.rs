@@ -49,6 +49,8 @@ pub enum Entry {
     TreeWithAudience(Box<(SavedTree, Audience)>),
     /// An entry in the journal of `-o writeback`, with its key.
     Journal(u64, Box<JournalEntry>),
+    /// A request that got `ESTALE`. The counter is the id of the kernel's retry, or 0 until that arrives.
+    Refusal { thread: u32, request: u64 },
 }
 
 /// See [`Entry::TreeWithAudience`].

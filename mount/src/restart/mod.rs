@@ -106,6 +106,7 @@ pub async fn keep_current(state: Arc<MountState>) {
         }
         state.settle_all();
         state.restart.names.sweep(&state.client);
+        state.open_retries.sweep(|id| state.pending.contains(id));
         if rewritten_at.elapsed() >= REWRITE_INTERVAL {
             rewritten_at = Instant::now();
             state.files.record_again();

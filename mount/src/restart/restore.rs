@@ -5,10 +5,11 @@
 
 use super::entry::{Audience, Entry, FileKey, Paused, Risk, SavedDir, SavedFile};
 use super::store::read_all;
+use crate::coherence::driver::open_retries::Attempt;
 use crate::coherence::file::ranges::ALL;
 use crate::coherence::file::{Need, PageState};
 use crate::state::MountState;
-use fuser::{FileHandle, INodeNo};
+use fuser::{FileHandle, INodeNo, RequestId};
 use quarry_client::{Names, SharedFile};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, LockOwner, SessionId};
@@ -215,6 +216,10 @@ impl MountState {
             Entry::Tree(tree) => self.inherit_loss(&tree, &Audience::default()),
             Entry::TreeWithAudience(saved) => self.inherit_loss(&saved.0, &saved.1),
             Entry::Journal(..) => inherited.has_journal = true,
+            Entry::Refusal { thread, request } => {
+                let request = RequestId(request);
+                self.open_retries.add(Attempt { thread, request }, counter);
+            }
             Entry::Unnamed { parent, inode } => inherited.unnamed.extend([(inode, parent)]),
             Entry::Paused(saved) => inherited.paused.extend(is_takeover.then_some(*saved)),
         }

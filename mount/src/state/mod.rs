@@ -8,7 +8,7 @@ pub mod temporary;
 use crate::coherence::dir_cache::DirCache;
 use crate::coherence::driver::Kernel;
 use crate::coherence::driver::moved_dirs::DentryMoves;
-use crate::coherence::driver::stale_names::OpenRetries;
+use crate::coherence::driver::open_retries::OpenRetries;
 use crate::coherence::inodes::{InodeTable, Place};
 use crate::coherence::lookup_stats::LookupStats;
 use crate::coherence::marks::Marks;

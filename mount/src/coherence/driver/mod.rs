@@ -13,6 +13,7 @@ pub mod invalidator;
 mod leases;
 mod mappings;
 pub mod moved_dirs;
+pub mod open_retries;
 mod pages;
 mod probes;
 mod search_permission;

@@ -1,42 +1,14 @@
 //! Repairs stale dentries that the kernel still has, because their invalidation is late or the mount got none.
 
+use super::open_retries::Attempt;
 use crate::coherence::inodes::NameEpoch;
 use crate::fuse::errno::FsResult;
 use crate::state::{Dentry, MountState};
 use fuser::Errno;
 use quarry_client::MetadataCache;
 use quarry_common::ids::InodeId;
-use quarry_common::sync::lock;
 use quarry_common::wire::meta::{Attr, FileKind};
-use std::collections::VecDeque;
-use std::sync::Mutex;
 use std::time::Instant;
-
-/// A retry that finds no file never reaches `open`, so old entries must be dropped.
-const RETRIES_MAX: usize = 1_024;
-
-/// The threads whose last open got `ESTALE`. The kernel then looks the whole path up again and retries, but only once.
-#[derive(Debug, Default)]
-pub struct OpenRetries(Mutex<VecDeque<u32>>);
-
-impl OpenRetries {
-    /// Starts an open, and returns whether the kernel would retry it. Threads of outer pid namespaces all have id 0.
-    pub fn begin(&self, thread: u32) -> bool {
-        let mut threads = lock(&self.0);
-        let index = threads.iter().position(|known| *known == thread);
-        index.and_then(|index| threads.remove(index)).is_none() && thread != 0
-    }
-
-    /// Records the result of an open.
-    pub fn end<T>(&self, thread: u32, result: FsResult<T>) -> FsResult<T> {
-        if result.as_ref().is_err_and(|error| error.is_stale()) {
-            let mut threads = lock(&self.0);
-            threads.truncate(RETRIES_MAX - 1);
-            threads.push_front(thread);
-        }
-        result
-    }
-}
 
 impl MountState {
     fn name_epoch(&self, cached: &MetadataCache) -> NameEpoch {
@@ -74,15 +46,15 @@ impl MountState {
 
     /// Makes the kernel check the path of a `setattr`. It would not retry a call on a descriptor, so this covers only
     /// regular files that are not open.
-    pub async fn check_name_of(&self, inode: InodeId, thread: u32) -> FsResult<()> {
-        if self.open_retries.begin(thread)
+    pub async fn check_name_of(&self, inode: InodeId, attempt: Attempt) -> FsResult<()> {
+        if self.open_retries.begin(attempt)
             && self.export.is_none()
             && self.may_have_stale_name(inode, true)
             && self.client.shared_if_open(inode).is_none()
             && !self.files.any(|open| open.file.inode() == inode)
             && Box::pin(self.current_attr(inode)).await?.kind == FileKind::File
         {
-            return self.open_retries.end(thread, Err(Errno::ESTALE.into()));
+            return self.open_retries.end(attempt, Err(Errno::ESTALE.into()));
         }
         Ok(())
     }

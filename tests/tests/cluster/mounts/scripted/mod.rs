@@ -93,6 +93,7 @@ scripted! { "restarts.py":
     a_lock_outlasts_a_slow_restart
     recovery_depends_on_no_path
     no_call_hangs_or_is_applied_twice
+    no_open_fails_during_a_restart
     a_failed_takeover_changes_nothing
     a_users_mount_moves_to_another_supervisor
 }

@@ -378,6 +378,26 @@ def no_call_hangs_or_is_applied_twice():
     assert set(map(str, done[mkdir])) <= set(os.listdir(there))
 
 
+def no_open_fails_during_a_restart():
+    """After a restart, the kernel retries every open of a path in /proc, because that never looks the name up."""
+    here = mount("here")
+    path = f"/proc/self/fd/{opened(here / 'file')}"
+    stop = threading.Event()
+
+    def reopen():
+        while not stop.is_set():
+            os.close(os.open(path, os.O_RDONLY))
+
+    threads = [background(reopen) for _ in range(4)]
+    try:
+        for restart in (crash, take_over) * 4:
+            restart(here)
+    finally:
+        stop.set()
+    for thread in threads:
+        thread.result(60)
+
+
 def a_failed_takeover_changes_nothing():
     os.environ["QUARRY_TEST_FAULT_POINTS"] = os.getcwd()
     here, there = mount("here"), mount("there")
