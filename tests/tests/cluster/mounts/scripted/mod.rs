@@ -108,10 +108,7 @@ scripted! { "machines.py":
 
 scripted! { "callers.py": every_caller_gets_the_access_of_the_model }
 
-scripted! { "attachments.py":
-    every_attachment_follows_the_table
-    every_attachment_follows_the_table_across_shards
-}
+scripted! { "attachments.py": every_attachment_follows_the_table }
 
 scripted! { "watching.py":
     a_replica_follows_random_changes_across_shards
@@ -130,6 +127,8 @@ scripted! { "department.py":
 mod long {
     use super::*;
     use quarry_tests::releases::Release;
+
+    scripted! { "attachments.py": every_attachment_follows_the_table_across_shards }
 
     scripted! { "costs.py": no_everyday_call_costs_more_than_before }
 
