@@ -48,8 +48,10 @@ trap 'rm -rf "$work"' EXIT
 chmod +x "$work/init"
 access=ro
 [ -z "${ENCLOSED:-}" ] || access=rw
+# Each system call of the guest passes between processes of the host, which is several times as fast on one CPU.
+cpu=$(awk '/^Cpus_allowed_list/ { print $2 + 0 }' /proc/self/status)
 # The kernel signals its whole process group when it ends. The namespace ends it if this script is killed.
-TMPDIR=/dev/shm setpriv --pdeathsig KILL unshare --pid --fork --kill-child setsid --fork --wait \
+TMPDIR=/dev/shm taskset --cpu-list "$cpu" setpriv --pdeathsig KILL unshare --pid --fork --kill-child setsid --fork --wait \
   linux.uml mem=3G rootfstype=hostfs $access "init=$work/init" "uml_dir=$work" con=null con0=null,fd:1 \
   </dev/null >"$work/console" 2>&1 || true
 [ ! -e "$work/output" ] || cat "$work/output"

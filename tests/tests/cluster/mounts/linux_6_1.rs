@@ -5,16 +5,14 @@ use quarry_tests::guest;
 
 #[test]
 fn no_write_is_lost() -> Result<()> {
-    guest::run(&["a_failed_asynchronous_write"])
+    guest::run(&[
+        "every_kind_of_io_sees_the_others",
+        "a_failed_asynchronous_write",
+    ])
 }
 
 mod long {
     use super::*;
-
-    #[test]
-    fn all_kinds_of_io_are_coherent() -> Result<()> {
-        guest::run(&["every_kind_of_io_sees_the_others"])
-    }
 
     #[test]
     fn sizes_and_names_are_coherent() -> Result<()> {
