@@ -142,10 +142,8 @@ mod tests {
                 let request = RequestId(number);
                 let attempt = Attempt { thread: 7, request };
                 let is_refused = |retries: &OpenRetries| {
-                    let result = match retries.begin(attempt) {
-                        true => Err(Errno::ESTALE.into()),
-                        false => Ok(()),
-                    };
+                    let may_retry = retries.begin(attempt);
+                    let result = if may_retry { Err(Errno::ESTALE.into()) } else { Ok(()) };
                     retries.end(attempt, result).is_err()
                 };
                 if restarts.next().unwrap() {
