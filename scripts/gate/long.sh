@@ -65,7 +65,7 @@ remaining_tests() {
 
 run_step() {
   case $1 in
-    gate) scripts/check.sh ;;
+    gate) .ci/run ;;
     lints) scripts/gate/slow-lints.sh ;;
     api) scripts/gate/api.sh ;;
     seeds) scripts/simulate.sh --seeds 200 --first "$(<"$state/first-seed")" ;;

@@ -12,6 +12,18 @@ long='test(/::long::/) or binary(cluster) and (
 long+=' or binary(cluster) and (
   test(/^hdfs::/) - test(/^hdfs::(scenarios::|secured::privacy_hides)/) or test(=platform::mounts_outlive_the_mounter)
 )'
+# The cluster tests that take the most CPU time, where a cheaper test of the same feature stays in the gate.
+slow=(
+  combined::shards::shards_do_not_change_the_results
+  mounts::{a_continued_listing_revives,concurrent_reads_leave,new_names_are_visible,superseded_attributes}
+  mounts::{containers_have_the_rights,permissions_are_enforced,trees_are_the_same}
+  mounts::{linux_6_1::,locks::locks_protect_databases,scripted::every_attachment_follows}
+  platform::{a_mirror_equals_its_source,the_disk_cache_suits}
+  s3::{a_bucket_can_span_shards,copy_access::no_copy_has_a_reader}
+  storage::{pools::one_replica_grows,reclaim::random_writes}
+  transport::decoders::no_bytes_make
+)
+long+=" or binary(cluster) and test(/^($(IFS='|' && echo "${slow[*]}"))/)"
 # Tests that need root or other programs.
 cluster='binary(cluster) or binary(thrasher) or binary_id(quarry-tests)
   or package(quarry-dataserver) and test(/^disk::tests::(mounts|power)::|an_unmounted_directory_is_skipped/)
