@@ -3,7 +3,7 @@
 #
 #   scripts/test-arm64.sh [--binary FILE] [--native FILE]
 #
-#   --binary FILE   the arm64 binary (default: an unoptimized build)
+#   --binary FILE   the arm64 binary (default: a build with the dev profile)
 #   --native FILE   the x86-64 binary, used as a client (default: that of the other tests)
 #
 # Emulated servers store a tree for a client of each architecture, and open the stored cluster of every release.
@@ -64,9 +64,8 @@ quarry_target arm64
 if [ -z "$binary" ]; then
   quarry_rust
   quarry_has_target || use_debian_rust
-  # The profile's level applies to C code. The compiler's flag also overrides the levels of single crates.
-  QUARRY_ROCKSDB=unoptimized CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_OPT_LEVEL=0 \
-    CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUSTFLAGS='-C opt-level=0' RUSTC_WRAPPER=$PWD/scripts/rustc/emulated.sh \
+  # The Rust code must be optimized: without that, emulated servers take longer to connect than their peers wait.
+  QUARRY_ROCKSDB=unoptimized CARGO_INCREMENTAL=0 \
     scripts/at-fixed-path.sh cargo build --locked --ignore-rust-version -p quarry-cli
   binary=$CARGO_TARGET_DIR/$CARGO_BUILD_TARGET/debug/quarry
 fi
