@@ -90,10 +90,12 @@ impl Filesystem for FileSystem {
         let attempt = Attempt::of(request);
         let work = move |state: Arc<MountState>| async move {
             let found = state.lookup(Some(attempt.thread), parent, &name).await?;
-            if found.is_none() {
-                // If this is the retry of an open, it ends here.
-                state.open_retries.begin(attempt);
-            }
+            let dentry = Dentry {
+                parent: state.inodes.inode(parent),
+                name: &name,
+            };
+            let inode = found.as_ref().map(|attr| attr.inode);
+            state.open_retries.handle_lookup(attempt, dentry, inode);
             Ok(found)
         };
         self.answer(request, "lookup", reply, work, finish);
@@ -336,8 +338,10 @@ impl Filesystem for FileSystem {
             let want = AccessMask::of_open(flags.0);
             state.check_root().await?;
             state.check_squashed(requester, number, want).await?;
+            let inode = state.inodes.inode(number);
             // An NFS server opens files by their handles, and does not retry.
-            let may_retry = state.open_retries.begin(attempt) && state.export.is_none();
+            let may_retry =
+                state.open_retries.begin(attempt, Some(inode)) && state.export.is_none();
             let opened = state.open(number, flags.0, may_retry).await;
             let mut open = state.open_retries.end(attempt, opened)?;
             open.opener = requester.uid;
@@ -381,7 +385,7 @@ impl Filesystem for FileSystem {
         let attempt = Attempt::of(request);
         let work = move |state: Arc<MountState>| async move {
             let mode = new_mode(mode, umask);
-            state.open_retries.begin(attempt);
+            state.open_retries.begin(attempt, None);
             let made = state.create(requester, (parent, &name), mode, flags).await;
             state.open_retries.end(attempt, made)
         };

@@ -59,6 +59,9 @@ impl MountState {
                 lent => lent.unwrap_or(ttl.names),
             };
         }
+        if named.is_some() && !self.open_retries.allows_caching(attr.inode) {
+            ttl.names = Duration::ZERO;
+        }
         ttl
     }
 

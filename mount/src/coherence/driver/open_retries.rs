@@ -2,11 +2,18 @@
 //!
 //! The kernel looks the whole path up again and retries, but only once. A second `ESTALE` would reach the program, so
 //! the refusals outlive the mount's process.
+//!
+//! A lookup that finds nothing may end the retry. But if it only revalidated a dentry, the kernel repeats it and may find
+//! a new file. The mount cannot tell that from a later call, so it lets the kernel cache no name of that file. Either way,
+//! an `open` of the file has then looked its name up, and needs no refusal.
 
+use crate::coherence::marks::{Mark, Marks};
 use crate::fuse::errno::FsResult;
 use crate::restart::entry::Entry;
 use crate::restart::store::{Record, Store};
+use crate::state::Dentry;
 use fuser::{Request, RequestId};
+use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -38,6 +45,28 @@ impl Attempt {
 struct Refusal {
     attempt: Attempt,
     record: Record,
+    /// Set if a lookup of the retry has found nothing.
+    miss: Option<Miss>,
+}
+
+/// The latest lookup of a retry that may have ended with `ENOENT`.
+#[derive(Debug)]
+struct Miss {
+    parent: InodeId,
+    name: Box<[u8]>,
+    /// The inode that has appeared under the name since.
+    found: Option<Mark>,
+}
+
+impl Miss {
+    fn has_found(&self, inode: InodeId) -> bool {
+        self.found.as_ref().map(Mark::inode) == Some(inode)
+    }
+
+    /// Whether the same walk of a path could look this name up next.
+    fn leads_to(&self, Dentry { parent, name }: Dentry) -> bool {
+        self.parent == parent && *self.name == *name || self.has_found(parent)
+    }
 }
 
 impl Refusal {
@@ -46,6 +75,16 @@ impl Refusal {
         let id = self.record.counter().load(Ordering::Relaxed);
         (id != 0).then_some(RequestId(id))
     }
+
+    /// Whether a request is the thread's next one, which a restart may repeat.
+    fn awaits(&self, request: RequestId) -> bool {
+        self.retry().is_none_or(|retry| retry == request)
+    }
+
+    fn set_retry(&mut self, request: RequestId, miss: Option<Miss>) {
+        self.record.counter().store(request.0, Ordering::Relaxed);
+        self.miss = miss;
+    }
 }
 
 /// The latest refusal of each thread, until its retry is answered.
@@ -53,31 +92,66 @@ impl Refusal {
 pub struct OpenRetries {
     store: Arc<Store>,
     refusals: Mutex<VecDeque<Refusal>>,
+    /// The inodes of all [`Miss::found`].
+    found: Arc<Marks>,
 }
 
 impl OpenRetries {
     /// Creates an empty list.
     pub fn new(store: Arc<Store>) -> OpenRetries {
-        let refusals = Mutex::default();
-        OpenRetries { store, refusals }
+        OpenRetries {
+            store,
+            refusals: Mutex::default(),
+            found: Marks::new(),
+        }
     }
 
-    /// Starts an attempt, and returns whether the kernel would retry it. A request that is repeated after a restart gets
-    /// the same answer.
-    pub fn begin(&self, attempt: Attempt) -> bool {
+    /// Starts an attempt on an inode or, without one, a create. Returns whether the kernel would retry it. A request that
+    /// is repeated after a restart gets the same answer.
+    pub fn begin(&self, attempt: Attempt, inode: Option<InodeId>) -> bool {
         let mut refusals = lock(&self.refusals);
         let is_own = |refusal: &Refusal| refusal.attempt.thread == attempt.thread;
-        if let Some(refusal) = refusals.iter().find(|refusal| is_own(refusal))
+        if let Some(refusal) = refusals.iter_mut().find(|refusal| is_own(refusal))
             && refusal.attempt != attempt
         {
-            if refusal.retry().is_none_or(|retry| retry == attempt.request) {
-                let counter = refusal.record.counter();
-                counter.store(attempt.request.0, Ordering::Relaxed);
+            let follows_miss = (refusal.miss.as_ref().zip(inode))
+                .is_some_and(|(miss, inode)| miss.has_found(inode));
+            if follows_miss || refusal.awaits(attempt.request) {
+                refusal.set_retry(attempt.request, None);
                 return false;
             }
             refusals.retain(|refusal| !is_own(refusal));
         }
         attempt.thread != 0
+    }
+
+    /// Records the result of a lookup, before the TTL of its reply is chosen.
+    pub fn handle_lookup(&self, attempt: Attempt, dentry: Dentry, found: Option<InodeId>) {
+        let mut refusals = lock(&self.refusals);
+        let is_own = |refusal: &Refusal| refusal.attempt.thread == attempt.thread;
+        let Some(refusal) = refusals.iter_mut().find(|refusal| is_own(refusal)) else {
+            return;
+        };
+        let is_in_retry = match &refusal.miss {
+            Some(miss) => miss.leads_to(dentry),
+            None if found.is_some() => return,
+            None => refusal.awaits(attempt.request),
+        };
+        if is_in_retry {
+            let miss = Miss {
+                parent: dentry.parent,
+                name: dentry.name.into(),
+                found: found.map(|inode| self.found.mark(inode)),
+            };
+            refusal.set_retry(attempt.request, Some(miss));
+        } else {
+            refusals.retain(|refusal| !is_own(refusal));
+        }
+    }
+
+    /// Whether the kernel may cache a name of this inode.
+    pub fn allows_caching(&self, inode: InodeId) -> bool {
+        !self.found.contains(inode)
     }
 
     /// Records the result of an attempt.
@@ -104,12 +178,17 @@ impl OpenRetries {
             request: attempt.request.0,
         });
         record.counter().store(retry, Ordering::Relaxed);
-        refusals.push_front(Refusal { attempt, record });
+        refusals.push_front(Refusal {
+            attempt,
+            record,
+            miss: None,
+        });
     }
 
     /// Removes the refusals whose retries were answered.
     pub fn sweep(&self, is_pending: impl Fn(RequestId) -> bool) {
-        lock(&self.refusals).retain(|refusal| refusal.retry().is_none_or(&is_pending));
+        lock(&self.refusals)
+            .retain(|refusal| refusal.miss.is_some() || refusal.retry().is_none_or(&is_pending));
     }
 }
 
@@ -142,7 +221,7 @@ mod tests {
                 let request = RequestId(number);
                 let attempt = Attempt { thread: 7, request };
                 let is_refused = |retries: &OpenRetries| {
-                    let may_retry = retries.begin(attempt);
+                    let may_retry = retries.begin(attempt, None);
                     let result = if may_retry { Err(Errno::ESTALE.into()) } else { Ok(()) };
                     retries.end(attempt, result).is_err()
                 };
@@ -150,7 +229,7 @@ mod tests {
                     retries = restart(&retries);
                 }
                 if restarts.next().unwrap() {
-                    retries.begin(attempt);
+                    retries.begin(attempt, None);
                     retries = restart(&retries);
                 }
                 if restarts.next().unwrap() {
@@ -162,6 +241,61 @@ mod tests {
             }
             retries.sweep(|_| false);
             assert!(lock(&retries.refusals).is_empty(), "case {case}");
+        }
+    }
+
+    /// After a refusal, the thread looks one name up several times and gets each sequence of results. Then it opens a file.
+    #[test]
+    fn an_open_after_a_miss_is_the_retry_only_if_its_name_cannot_be_cached() {
+        const LOOKUPS: u32 = 4;
+        let [parent, first, second] = [1, 2, 3].map(InodeId);
+        let results = [None, Some(first), Some(second)];
+        let dentry = Dentry {
+            parent,
+            name: b"file",
+        };
+        let attempt = |number| Attempt {
+            thread: 7,
+            request: RequestId(number),
+        };
+        for (case, opened) in
+            (0..3_usize.pow(LOOKUPS)).flat_map(|case| [(case, first), (case, second)])
+        {
+            let found = Vec::from_iter((0..LOOKUPS).map(|at| results[case / 3_usize.pow(at) % 3]));
+            let retries = OpenRetries::new(Store::new().unwrap());
+            retries.add(attempt(1), 0);
+            for (number, found) in (2..).zip(&found) {
+                retries.handle_lookup(attempt(number), dentry, *found);
+                retries.sweep(|_| false);
+            }
+            let has_missed = found.contains(&None);
+            let is_latest = found.last() == Some(&Some(opened));
+            assert_eq!(
+                retries.allows_caching(opened),
+                !(has_missed && is_latest),
+                "{found:?}"
+            );
+            let is_retry = !retries.begin(attempt(10), Some(opened));
+            assert_eq!(is_retry, is_latest || !has_missed, "{found:?}");
+            assert!(retries.allows_caching(opened) && retries.begin(attempt(11), Some(opened)));
+        }
+    }
+
+    #[test]
+    fn a_retry_continues_only_below_the_name_that_it_missed() {
+        let [root, dir, file] = [1, 2, 3].map(InodeId);
+        let attempt = |number| Attempt {
+            thread: 7,
+            request: RequestId(number),
+        };
+        let named = |parent, name| Dentry { parent, name };
+        for (parent, is_retry) in [(dir, true), (root, false)] {
+            let retries = OpenRetries::new(Store::new().unwrap());
+            retries.add(attempt(1), 0);
+            retries.handle_lookup(attempt(2), named(root, b"dir"), None);
+            retries.handle_lookup(attempt(3), named(root, b"dir"), Some(dir));
+            retries.handle_lookup(attempt(4), named(parent, b"file"), Some(file));
+            assert_eq!(retries.begin(attempt(5), Some(file)), !is_retry);
         }
     }
 }

@@ -47,7 +47,7 @@ impl MountState {
     /// Makes the kernel check the path of a `setattr`. It would not retry a call on a descriptor, so this covers only
     /// regular files that are not open.
     pub async fn check_name_of(&self, inode: InodeId, attempt: Attempt) -> FsResult<()> {
-        if self.open_retries.begin(attempt)
+        if self.open_retries.begin(attempt, Some(inode))
             && self.export.is_none()
             && self.may_have_stale_name(inode, true)
             && self.client.shared_if_open(inode).is_none()

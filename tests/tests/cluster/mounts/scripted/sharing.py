@@ -170,12 +170,17 @@ def only_one_machine_writes_an_lmdb_environment():
 
 def a_file_is_created_while_others_remove_it():
     def repeat(path):
-        for _ in range(150):
+        uses = [lambda: os.close(os.open(path, os.O_WRONLY)), lambda: path.chmod(0o600), lambda: os.truncate(path, 0)]
+        for number in range(75):
             os.close(opened(path))
+            is_missing(uses[number % len(uses)])
             path.unlink(missing_ok=True)
 
-    for job in [background(repeat, place / "file") for place in [mount("here"), mount("there")] * 2]:
-        job.result()
+    # With a TTL, the kernel must retry every open for writing.
+    for name, options in (("leased", ""), ("timed", "ttl=60")):
+        places = [mount(f"{name}-{number}", options) for number in range(2)]
+        for job in [background(repeat, place / name) for place in places * 2]:
+            job.result()
 
 
 def an_outage_keeps_no_killed_writer_and_no_old_page():
