@@ -4,6 +4,7 @@
 mod entries;
 mod evicted;
 mod last_change;
+mod refuted;
 mod renaming;
 
 pub(super) use entries::Capacity;
@@ -253,8 +254,14 @@ impl SharedCache {
             }
             return;
         };
-        if let (MetaBody::Mutate { op, .. }, Ok(MetaReply::Done(reply))) = (body, &answer.result) {
-            *lock(&self.last_change) = LastChange::new(op, reply, Instant::now());
+        match (body, &answer.result) {
+            (MetaBody::Mutate { op, .. }, Ok(MetaReply::Done(reply))) => {
+                *lock(&self.last_change) = LastChange::new(op, reply, Instant::now());
+            }
+            (MetaBody::Mutate { op, .. }, Err(error)) => {
+                self.evict(&refuted::refuted_by(op, error))
+            }
+            _ => {}
         }
         let shown = match (body, &answer.result) {
             (MetaBody::Read(read), Ok(MetaReply::Read(reply))) => shown_by_read(read, Ok(reply)),
@@ -286,15 +293,27 @@ impl SharedCache {
         let inodes = std::mem::take(&mut entries.evicted);
         drop(entries);
         self.evicted.add_inodes(inodes);
-        let Some(handler) = self.handler.get() else {
-            return;
-        };
-        if !own.is_empty() {
+        if let Some(handler) = self.handler.get().filter(|_| !own.is_empty()) {
             handler.changed_here(&own);
         }
-        if !gone.is_empty() {
-            handler.forgotten(gone.clone());
-            self.evicted.add_names(gone);
+        self.handle_evicted(gone);
+    }
+
+    /// Evicts items ahead of their invalidations.
+    fn evict(&self, items: &Changes) {
+        let mut entries = self.entries_mut();
+        let held = (items.names.iter()).filter(|(dir, name)| entries.holds(*dir, Some(name)));
+        let gone = Names::from_iter(held.map(|(dir, name)| (*dir, vec![name[..].into()])));
+        entries.handle_changed(items);
+        drop(entries);
+        self.handle_evicted(gone);
+    }
+
+    /// Tells the handler of evicted names, and queues the return of their registrations.
+    fn handle_evicted(&self, names: Names) {
+        if let Some(handler) = self.handler.get().filter(|_| !names.is_empty()) {
+            handler.forgotten(names.clone());
+            self.evicted.add_names(names);
         }
     }
 }
@@ -302,6 +321,8 @@ impl SharedCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quarry_common::error::{Code, Error};
+    use quarry_common::ids::{Epoch, RequestNumber, SessionId, Version};
     use std::time::Duration;
 
     #[test]
@@ -318,5 +339,56 @@ mod tests {
         assert!(cache.generation().is_some());
         cache.begin_request().is_sent = true;
         assert_eq!(cache.generation(), None);
+    }
+
+    #[test]
+    fn a_failed_mutation_evicts_what_it_contradicts() {
+        let (parent, name) = (InodeId(1), b"name".to_vec());
+        let dir = Attr {
+            inode: parent,
+            ..Attr::default()
+        };
+        let op = Op::Rmdir {
+            parent,
+            name: name.clone(),
+        };
+        let body = MetaBody::Mutate {
+            session: SessionId(1),
+            number: RequestNumber(1),
+            answered_below: RequestNumber(1),
+            op,
+        };
+        for (code, is_kept) in [
+            (Code::NotFound, false),
+            (Code::Exists, false),
+            (Code::AccessDenied, true),
+        ] {
+            let (cache, now) = (SharedCache::default(), Instant::now());
+            cache.is_enabled.store(true, Ordering::Relaxed);
+            cache
+                .entries_mut()
+                .handle_opened(now + Duration::from_secs(600));
+            let sent_at = cache.generation();
+            let shown = [
+                Shown::Inode(parent, Some(&dir)),
+                Shown::Name(parent, &name, Some(InodeId(2))),
+            ];
+            cache
+                .entries_mut()
+                .handle_reply(sent_at, &shown, &Watched::default());
+            let answer = MetaAnswer {
+                version: Version(1),
+                epoch: Epoch::ZERO,
+                result: Err(Error::new(code, "refused")),
+                watched: Some(Watched::default()),
+            };
+            cache.handle_reply(sent_at, &body, &answer);
+            assert_eq!(
+                cache.entries().name(parent, &name, now).is_some(),
+                is_kept,
+                "{code:?}"
+            );
+            assert_eq!(cache.attr(parent).is_some(), is_kept, "{code:?}");
+        }
     }
 }

@@ -60,6 +60,7 @@ scripted! { "sharing.py":
     a_database_in_wal_mode_stays_on_one_machine
     only_one_machine_writes_an_lmdb_environment
     a_file_is_created_while_others_remove_it
+    a_lost_race_for_a_name_shows_the_winners_change
     an_outage_keeps_no_killed_writer_and_no_old_page
 }
 

@@ -183,6 +183,22 @@ def a_file_is_created_while_others_remove_it():
             job.result()
 
 
+def a_lost_race_for_a_name_shows_the_winners_change():
+    def create(path):
+        os.close(opened(path, os.O_EXCL))
+
+    def repeat(place, change, exists):
+        for path in (place / str(number) for number in range(120)):
+            with contextlib.suppress(FileExistsError if exists else FileNotFoundError):
+                change(path)
+            assert os.path.lexists(path) == exists, (path, change)
+
+    places = [mount("here"), mount("there")] * 2
+    for step in ((os.mkdir, True), (os.rmdir, False), (create, True), (os.unlink, False)):
+        for job in [background(repeat, place, *step) for place in places]:
+            job.result()
+
+
 def an_outage_keeps_no_killed_writer_and_no_old_page():
     quarry("dev", "--dir", "own", "--dataservers", "1", "--processes", "--no-dashboard", "--detach")
     cleanup.callback(quarry, "dev", "stop", "--dir", "own")
